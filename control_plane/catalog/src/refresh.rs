@@ -33,6 +33,11 @@ pub fn is_import(id: &str) -> bool {
     id.ends_with(IMPORT_SUFFIX)
 }
 
+/// Whether a refresh with these `parameters` repeats the last import with that one's options.
+pub fn repeats_import(parameters: &Value) -> bool {
+    ["import", "skip_unsupported"].iter().all(|name| parameters[name].is_null())
+}
+
 /// The import that has made a project's data. Its fields are those of an
 /// [operation](crate::operation::Operation).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -294,9 +294,8 @@ impl Catalog {
         let copy = refresh::copy_name(&operation.id);
         self.cancel_operation(|one| one.subject == copy, now);
         // The failure of one with options of its own says nothing about the next that is due.
-        let has_options = ["import", "keep_as", "skip_unsupported"]
-            .iter()
-            .any(|name| !operation.parameters[name].is_null());
+        let parameters = &operation.parameters;
+        let has_options = !refresh::repeats_import(parameters) || !parameters["keep_as"].is_null();
         if has_options || self.has_switched(operation) {
             return;
         }

@@ -5,10 +5,15 @@
 //! replaced in between, it looks empty, and a column that takes another's name has none of its
 //! values. `pg_dump` does not notice. It also copies a new partition of a table that is left out,
 //! since it is given a list of names.
+//!
+//! No lock protects a type, so the values of an enum or a composite type are written as that type
+//! is at the moment at which their row is read.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use anyhow::bail;
+use tokio::time::{Instant, sleep};
 use wire::client::Client;
 
 use crate::connection::{self, row, rows};
@@ -26,6 +31,16 @@ WHERE relkind IN ('r', 'p', 'v', 'm', 'f', 'S') AND relpersistence <> 't' AND c.
 UNION ALL
 SELECT nspname, concat(typname, '.', enumlabel), e.oid::text
 FROM pg_enum e JOIN pg_type t ON t.oid = enumtypid JOIN pg_namespace n ON n.oid = typnamespace";
+/// The id of each composite type and of each value of an enum, with a state that changes with the
+/// way in which that is written, and the name of its type.
+const TYPES: &str = "\
+SELECT concat(e.tableoid, ' ', e.oid), e.xmin::text, nspname, typname
+FROM pg_enum e JOIN pg_type t ON t.oid = enumtypid JOIN pg_namespace n ON n.oid = typnamespace
+UNION ALL
+SELECT concat(c.tableoid, ' ', c.oid),
+    ARRAY(SELECT atttypid FROM pg_attribute WHERE attrelid = c.oid ORDER BY attnum)::text,
+    nspname, relname
+FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace WHERE relkind = 'c'";
 /// The tables that a dump has locked, which are those that it has. None is, once it has ended.
 const LOCKED: &str = "\
 SELECT DISTINCT nspname, relname
@@ -38,9 +53,15 @@ const PREPARE: &str = "\
 SELECT rolconnlimit = 1 AND NOT rolsuper,
     (SELECT set_config(name, '0', false) FROM pg_settings WHERE name = 'idle_session_timeout')
 FROM pg_roles WHERE rolname = session_user";
+/// How long a login after the dump is tried. The dump's own session may still hold the role's only
+/// connection.
+const RESUME_TIMEOUT: Duration = Duration::from_secs(3);
+const RESUME_DELAY: Duration = Duration::from_millis(200);
 
 /// The schema and the name of an object.
 type Name = [String; 2];
+/// The answer to [`TYPES`].
+type Types = BTreeMap<String, (String, Name)>;
 
 /// A database's schema at one moment.
 pub struct Schema {
@@ -52,6 +73,7 @@ pub struct Schema {
     left_out: BTreeSet<Name>,
     /// The answer to [`OBJECTS`].
     objects: BTreeMap<Name, String>,
+    types: Types,
 }
 
 /// A session beside a dump.
@@ -77,6 +99,7 @@ impl Schema {
             skipped: skipped.cloned().collect(),
             left_out: left_out.map(|one| [one.schema.clone(), one.name.clone()]).collect(),
             objects: objects.map(|[schema, name, state]| ([schema, name], state)).collect(),
+            types: read_types(client).await?,
         })
     }
 
@@ -87,8 +110,22 @@ impl Schema {
         let changed = copied.filter(|(name, state)| now.objects.get(*name) != Some(state));
         let new = now.left_out.difference(&self.left_out);
         let new = new.filter(|name| locked.is_empty() || locked.contains(*name));
-        changed.map(|(name, _)| name).chain(new).find(|name| !self.skipped.contains(&name[0]))
+        let mut all = changed.map(|(name, _)| name).chain(new);
+        all.find(|name| !self.skipped.contains(&name[0])).or(self.find_changed_type(&now.types))
     }
+
+    /// A type whose values are written in another way `now`. One that is gone had no values in a
+    /// locked table.
+    fn find_changed_type(&self, now: &Types) -> Option<&Name> {
+        let has_changed = |id, state| now.get(id).is_some_and(|(present, _)| present != state);
+        let changed = self.types.iter().filter(|(id, (state, _))| has_changed(*id, state));
+        changed.map(|(_, (_, name))| name).find(|name| !self.skipped.contains(&name[0]))
+    }
+}
+
+async fn read_types(client: &mut Client) -> anyhow::Result<Types> {
+    let types = rows(client, TYPES).await?.into_iter();
+    Ok(types.map(|[id, state, schema, name]| (id, (state, [schema, name]))).collect())
 }
 
 /// Reads the schema just before a dump. There is no watcher if the role has only one connection.
@@ -103,6 +140,17 @@ pub async fn begin(database: &Database) -> anyhow::Result<(Schema, Option<Watche
     Ok((schema, Some(Watcher(client, database))))
 }
 
+/// Opens a session again, once the dump has ended.
+pub async fn resume(database: &Database) -> anyhow::Result<Watcher<'_>> {
+    let began = Instant::now();
+    loop {
+        match session::open(&database.address, &database.address.database).await {
+            Err(_) if began.elapsed() < RESUME_TIMEOUT => sleep(RESUME_DELAY).await,
+            outcome => return Ok(Watcher(outcome?, database)),
+        }
+    }
+}
+
 impl Watcher<'_> {
     /// Ends the session, once the dump has its locks. Returns an object that has changed since the
     /// schema was as `before`.
@@ -111,6 +159,13 @@ impl Watcher<'_> {
         let locked = BTreeSet::from_iter(rows(&mut self.0, LOCKED).await?);
         connection::close(self.0).await;
         Ok(before.find_changed(&now, &locked).map(|name| name.join(".")))
+    }
+
+    /// The same for types alone, if the tables were found unchanged while the dump had its locks.
+    pub async fn end_with_types(mut self, before: &Schema) -> anyhow::Result<Option<String>> {
+        let now = read_types(&mut self.0).await?;
+        connection::close(self.0).await;
+        Ok(before.find_changed_type(&now).map(|name| name.join(".")))
     }
 }
 
@@ -123,7 +178,8 @@ mod tests {
         let object = |word: &str| (["s".to_owned(), word[..1].into()], word[1..].to_owned());
         let objects = BTreeMap::from_iter(words.split(' ').map(object));
         let left_out = objects.keys().filter(|name| name[1].as_str() < "a").cloned().collect();
-        Schema { options: Vec::new(), skipped: BTreeSet::new(), left_out, objects }
+        let (options, skipped, types) = Default::default();
+        Schema { options, skipped, left_out, objects, types }
     }
 
     #[test]

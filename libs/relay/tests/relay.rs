@@ -166,7 +166,7 @@ async fn a_connection_ends_with_its_route_or_with_the_trust_in_its_caller() {
 }
 
 #[tokio::test]
-async fn without_patience_a_client_hears_at_once_that_there_is_no_route() {
+async fn without_a_wait_a_client_hears_at_once_that_there_is_no_route() {
     assert!(ends(client_of(&new_relay(), Duration::ZERO).await).await);
 }
 

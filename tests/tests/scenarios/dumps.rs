@@ -131,60 +131,6 @@ fn a_second_attempt_has_nothing_of_the_first_and_a_lock_on_the_source_is_named()
     assert_eq!(cluster.sql("prod:main", found), "f||1");
 }
 
-/// Hazard H-I19.
-#[test]
-fn a_migration_at_the_beginning_of_a_dump_costs_no_row_and_no_value() {
-    let source = Source::new("log_statement = all");
-    let cluster = Cluster::start(&[]);
-    source.sql("CREATE TABLE log (a int) PARTITION BY LIST (a)");
-    for (project, jobs, change) in [
-        ("rewritten", "--jobs=2", "TRUNCATE t; INSERT INTO t VALUES (7)"),
-        (
-            "altered",
-            "--jobs=1",
-            "ALTER TABLE t RENAME a TO b; ALTER TABLE t ADD a int; UPDATE t SET a = b",
-        ),
-    ] {
-        // This takes its lock after the trial, and keeps it until the dump waits for it.
-        let log = source.path("log");
-        let seen = std::fs::metadata(&log).unwrap().len();
-        let migration = format!(
-            "SET statement_timeout = '2min'; DO $$BEGIN
-                 WHILE pg_read_file('{log}', {seen}, 9999999) !~ 'LOCK[ ]TABLE public' LOOP
-                     PERFORM pg_sleep(0.01);
-                 END LOOP;
-                 CREATE TABLE log_{project} PARTITION OF log FOR VALUES IN ({seen});
-                 INSERT INTO log VALUES ({seen});
-                 LOCK t;
-                 WHILE NOT EXISTS (SELECT FROM pg_locks WHERE NOT granted) LOOP
-                     PERFORM pg_sleep(0.01);
-                 END LOOP;
-                 {change};
-             END$$"
-        );
-        let (is_done, said) = std::thread::scope(|scope| {
-            scope.spawn(|| harness::query(&source.admin(), &migration));
-            import(
-                &cluster,
-                &[
-                    &source.admin(),
-                    "--project",
-                    project,
-                    "--dump",
-                    jobs,
-                    "--exclude-table-data=log",
-                ],
-            )
-        });
-        assert!(is_done && said.contains("has changed public.t just as"), "{said}");
-        assert_eq!(cluster.sql(&format!("{project}:main"), "SELECT a FROM t; TABLE log"), "7");
-    }
-
-    source.sql("GRANT pg_read_all_data TO mover; ALTER ROLE mover CONNECTION LIMIT 1");
-    let (is_done, said) = import(&cluster, &[&source.url(), "--project=one", "--dump", "--jobs=1"]);
-    assert!(is_done && said.contains("may have only one connection"), "{said}");
-}
-
 #[test]
 fn unlogged_rows_reach_main_unless_they_are_left_out() {
     let source = Source::new("");

@@ -9,6 +9,7 @@ mod connection_budget;
 mod console;
 mod directories;
 mod disposable;
+mod dump_migrations;
 mod dumps;
 mod durability;
 mod exports;

@@ -385,13 +385,13 @@ async fn await_stopped(
                     || view.roster.is_standalone();
                 let is_at_work =
                     report.catalog_version >= version && placer.follows_catalog(*node_id);
-                let patience = if is_at_work { SLOW_STOP_TIMEOUT } else { TIMEOUT };
-                (may_have_it && is_awaited).then_some((*node_id, patience))
+                let limit = if is_at_work { SLOW_STOP_TIMEOUT } else { TIMEOUT };
+                (may_have_it && is_awaited).then_some((*node_id, limit))
             })
         });
 
-        let Some((node_id, patience)) = lagging else { return Ok(()) };
-        if began.elapsed() > patience {
+        let Some((node_id, limit)) = lagging else { return Ok(()) };
+        if began.elapsed() > limit {
             let host = if node.is_standalone() {
                 "Varve".into()
             } else {

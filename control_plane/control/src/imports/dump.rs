@@ -136,14 +136,12 @@ pub async fn note_left_out(
 /// nobody may read its output.
 fn check_accepted(catalog: &Catalog, copy: &str, all: &BTreeSet<String>) -> Result<(), ApiError> {
     let Some(refresh) = catalog.refresh_with_copy(copy) else { return Ok(()) };
-    let is_chosen =
-        !["import", "skip_unsupported"].iter().all(|name| refresh.parameters[name].is_null());
     let accepted = &find(catalog, &refresh.subject)?.0.left_out;
     // What follows the last name of a full list is not known.
     let is_known = |one: &&String| accepted.len() < LEFT_OUT_MAX || Some(*one) <= accepted.last();
     let new = all.iter().filter(is_known).filter(|one| accepted.binary_search(one).is_err());
     let new = Vec::from_iter(new.map(String::as_str));
-    if new.is_empty() || is_chosen {
+    if new.is_empty() || !catalog::refresh::repeats_import(&refresh.parameters) {
         return Ok(());
     }
 

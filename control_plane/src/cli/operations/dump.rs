@@ -15,7 +15,6 @@ use std::io::{self, Read as _, Seek as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use anyhow::{Context as _, anyhow, ensure};
 use catalog::roles::CONTROL_PLANE;
@@ -34,10 +33,11 @@ use types::Major;
 use wire::http::ErrorCode;
 use wire::import::Progress;
 
+use super::dump_cron;
 use super::dump_locally::{LocalRestore, NotLocal};
 use super::dump_restore::{self, Origin, Restorer, Trial};
-use super::dump_start::{self, Start, Watched};
 use super::dump_target::{self, Target};
+use super::dump_watch::{self, Signals, Watched};
 use super::own_import::{OwnImport, find_project};
 use super::watch::Until;
 use super::worker::{Kind, Step, Temporary, Worker};
@@ -180,9 +180,9 @@ impl ImportDump {
             let with_cron = Vec::from_iter(with_cron);
             if with_cron.is_empty() {
                 let names = Vec::from_iter(databases.iter().map(|one| &*one.name));
-                dump_restore::forget_jobs_database(worker, &storage, &names)?;
+                dump_cron::forget_jobs_database(worker, &storage, &names)?;
             } else {
-                dump_restore::load_cron(worker, &storage, &with_cron, jobs_database.as_deref())?;
+                dump_cron::load(worker, &storage, &with_cron, jobs_database.as_deref())?;
             }
             let bin = programs(worker, storage.postgres_version)?;
             let jobs = dump_restore::jobs(self.options.jobs);
@@ -337,7 +337,7 @@ fn try_schema(
 }
 
 /// Returns the directory with the archive. If a lock on the source keeps `pg_dump` waiting, this
-/// says so, gives up the locks that it has got, and begins again with twice the patience.
+/// says so, gives up the locks that it has got, and begins again with twice the timeout.
 fn dump_to_files(
     worker: &Worker,
     restorer: &Restorer<'_>,
@@ -353,11 +353,17 @@ fn dump_to_files(
         let mut command = pg_dump(worker, restorer, database)?;
         command.arg(format!("--lock-wait-timeout={seconds}s")).args(options);
         command.args(["--format=d", "--file"]).arg(&archive);
-        let has_written = || archive.join("toc.dat").exists();
-        let dump = |Start { options, is_spoilt }: Start<'_>| {
-            dump_restore::run_unless(command.args(options), || is_spoilt.load(Relaxed))
+        let dump = |options: &[String], signals: &Arc<Signals>| {
+            let is_spoilt = || {
+                if !signals.has_written() && archive.join("toc.dat").exists() {
+                    signals.note_output();
+                }
+                signals.is_spoilt()
+            };
+            let outcome = dump_restore::run_unless(command.args(options), is_spoilt);
+            outcome.inspect(|_| signals.note_output())
         };
-        let error = match dump_start::watch(database, with_rows, has_written, dump) {
+        let error = match dump_watch::watch(database, with_rows, dump) {
             Ok(_) => return Ok(archive),
             Err(error) => error,
         };
@@ -393,11 +399,10 @@ fn copy_database(
             ));
         }
         warn(format_args!("copying the database '{name}'"));
-        let dumper = pg_dump(worker, restorer, database)?;
-        let has_written = Arc::new(AtomicBool::new(false));
-        let copy =
-            |start: Start<'_>| stream(restorer, (dumper, start), &has_written, trial, *bytes);
-        let copied = dump_start::watch(database, true, || has_written.load(Relaxed), copy);
+        let mut dumper = pg_dump(worker, restorer, database)?;
+        let copied = dump_watch::watch(database, true, |options, signals| {
+            stream(restorer, dumper.args(options), signals, trial, *bytes)
+        });
         return copied.map_err(explain_restore);
     }
 
@@ -488,16 +493,14 @@ pub(super) fn dump_roles(
 /// Passes the output of `pg_dump` straight on to `pg_restore`.
 fn stream(
     restorer: &Restorer<'_>,
-    (mut dumper, Start { options, is_spoilt }): (Command, Start<'_>),
-    has_written: &Arc<AtomicBool>,
+    dumper: &mut Command,
+    signals: &Arc<Signals>,
     trial: &Trial,
     bytes: u64,
 ) -> anyhow::Result<()> {
-    dumper.args(options).args(["--format=custom", "--compress=0"]);
-    let mut child = interrupt::spawn_dependent(&mut dumper)?;
+    let mut child = interrupt::spawn_dependent(dumper.args(["--format=custom", "--compress=0"]))?;
     let pipe = child.stdout.take().context("pg_dump has no output")?;
-    let output = Watched { pipe, has_written: has_written.clone(), is_spoilt };
-    let restored = restorer.restore_stream(output, trial, bytes);
+    let restored = restorer.restore_stream(Watched(pipe, signals.clone()), trial, bytes);
     if restored.is_err() {
         // It would keep its locks while the step is repeated.
         let _ = child.kill();
@@ -506,7 +509,7 @@ fn stream(
     interrupt::check()?;
     // The trial has come further, so it has met a migration or a deadlock.
     ensure!(
-        has_written.load(Relaxed) || restored.is_ok(),
+        signals.has_written() || restored.is_ok(),
         Temporary("pg_dump has failed at its start, and has said why".into())
     );
     ensure!(!has_failed, "pg_dump has failed, and has said why");

@@ -14,6 +14,7 @@ use node::directory::settings::postgres_for;
 use serde::{Deserialize, Serialize};
 use types::Major;
 
+use super::dump_cron;
 use super::dump_restore::{self, Restorer, Trial};
 use super::dump_target::Target;
 use super::own_import::OwnImport;
@@ -105,9 +106,9 @@ impl ImportDumpFile {
             let bin = postgres_for(settings, storage.postgres_version)?.join("bin");
             let listing = dump_restore::list(&bin, &self.path)?;
             if listing.has_cron() {
-                dump_restore::load_cron(worker, &storage, &[&listing.database], None)?;
+                dump_cron::load(worker, &storage, &[&listing.database], None)?;
             } else {
-                dump_restore::forget_jobs_database(worker, &storage, &[&listing.database])?;
+                dump_cron::forget_jobs_database(worker, &storage, &[&listing.database])?;
             }
             if listing.entries.iter().any(|entry| entry.is("SUBSCRIPTION")) {
                 warn("the dump's subscriptions are not restored");

@@ -7,8 +7,9 @@
 mod storage;
 mod worker;
 
-mod dump_start;
+mod dump_cron;
 mod dump_target;
+mod dump_watch;
 mod own_import;
 mod pg_upgrade;
 pub mod watch;

@@ -1,0 +1,117 @@
+//! The source's schema changes while it is dumped (hazard H-I19).
+
+use harness::Cluster;
+use harness::source::Source;
+
+/// For `CALL`: `await_checks` returns once Varve has checked that many starts of `pg_dump` since
+/// the log had the size `seen`. The first one is the trial's.
+const PROCEDURES: &str = "
+    CREATE PROCEDURE await_checks(log text, seen bigint, n int) LANGUAGE plpgsql AS $$BEGIN
+        WHILE regexp_count(pg_read_file(log, seen, 99999999), 'pg_locks[ ]l JOIN') < n LOOP
+            PERFORM pg_sleep(0.01);
+        END LOOP;
+    END$$;
+    CREATE PROCEDURE await_waiter() LANGUAGE plpgsql AS $$BEGIN
+        WHILE NOT EXISTS (SELECT FROM pg_locks WHERE NOT granted) LOOP
+            PERFORM pg_sleep(0.01);
+        END LOOP;
+    END$$";
+const TABLES: &str = "
+    CREATE TABLE log (a int) PARTITION BY LIST (a); CREATE TABLE later (a int);
+    CREATE TYPE mood AS ENUM ('good', 'bad'); CREATE TABLE moods AS SELECT 'good'::mood;
+    SELECT lo_from_bytea(1, 'x'); GRANT SELECT ON LARGE OBJECT 1 TO mover;
+    GRANT pg_read_all_data TO mover; ALTER ROLE mover SET idle_session_timeout = '1s'";
+
+struct Setup {
+    source: Source,
+    cluster: Cluster,
+}
+
+impl Setup {
+    fn new() -> Setup {
+        let source = Source::new("log_statement = all");
+        source.sql(&format!("{PROCEDURES}; {TABLES}"));
+        Setup { source, cluster: Cluster::start(&[]) }
+    }
+
+    /// Imports `project` without the rows of `log`, and runs the `migration` after the trial. There
+    /// `{checked}` waits for the next check. Returns whether the import is done, and its messages.
+    fn import(&self, project: &str, jobs: &str, migration: &str) -> (bool, String) {
+        let Setup { source, cluster } = self;
+        let log = source.path("log");
+        let seen = std::fs::metadata(&log).expect("a log").len();
+        let checks = |count: u8| format!("CALL await_checks('{log}', {seen}, {count})");
+        let migration = migration.replace("{checked}", &checks(2));
+        let migration = format!("SET statement_timeout = '2min'; {}; {migration}", checks(1));
+        let url = source.url();
+        let import = ["import", &url, "--project", project, "--dump", jobs];
+        let output = std::thread::scope(|scope| {
+            scope.spawn(|| source.sql(&migration));
+            cluster.output(&[&import[..], &["--exclude-table-data=log"]].concat())
+        });
+        (output.status.success(), String::from_utf8_lossy(&output.stderr).into())
+    }
+
+    /// The same for an import that must say these `words`, and end with the source's rows.
+    fn expect(&self, project: &str, jobs: &str, migration: &str, words: &str) {
+        let (is_done, said) = self.import(project, jobs, migration);
+        assert!(is_done && said.contains(words), "{project}: {said}");
+        let rows = "SELECT t.a, moods.* FROM t, moods";
+        let copied = self.cluster.sql(&format!("{project}:main"), &format!("{rows}; TABLE log"));
+        assert_eq!(copied, self.source.sql(rows), "{project}");
+    }
+}
+
+#[test]
+fn a_migration_during_a_dump_costs_no_row_and_no_value() {
+    let setup = Setup::new();
+    // The pause outlasts the role's idle_session_timeout.
+    let rewrite = "LOCK t; CALL await_waiter(); SELECT pg_sleep(1.5);
+        TRUNCATE t; INSERT INTO t VALUES (7)";
+    setup.expect("rewritten", "--jobs=2", rewrite, "has changed public.t just as");
+
+    let alter = "LOCK t; CALL await_waiter();
+        ALTER TABLE t RENAME a TO b; ALTER TABLE t ADD a int; UPDATE t SET a = b";
+    setup.expect("altered", "--jobs=1", alter, "has changed public.t just as");
+
+    // Varve reads the enums after it has listed the partitions, and before it starts the dump.
+    let add = "LOCK pg_enum; CALL await_waiter();
+        CREATE TABLE log_1 PARTITION OF log DEFAULT; INSERT INTO log VALUES (1)";
+    setup.expect("partition", "--jobs=1", add, "has changed public.log_1 just as");
+
+    // Large objects are read with the rows.
+    let swap = "LOCK pg_largeobject; {checked}; CALL await_waiter();
+        ALTER TYPE mood RENAME VALUE 'good' TO 'x'; ALTER TYPE mood RENAME VALUE 'bad' TO 'good';
+        ALTER TYPE mood RENAME VALUE 'x' TO 'bad'";
+    setup.expect("swapped", "--jobs=2", swap, "has changed the type public.mood during");
+}
+
+#[test]
+fn a_dump_copes_with_a_deadlock_a_renamed_choice_and_a_single_connection() {
+    let setup = Setup::new();
+    let deadlock = "SET deadlock_timeout = '1min'; LOCK later; CALL await_waiter(); LOCK t";
+    setup.expect("deadlock", "--jobs=2", deadlock, "deadlock detected");
+
+    let (is_done, said) = setup.import("renamed", "--jobs=2", "ALTER TABLE log RENAME TO former");
+    assert!(!is_done && said.contains("no longer has the table 'log'"), "{said}");
+
+    // Nothing checks the trial of this role, so the migration waits for the trial's locks.
+    let Setup { source, cluster } = &setup;
+    source.sql("ALTER TABLE former RENAME TO log; ALTER ROLE mover CONNECTION LIMIT 1");
+    let log = source.path("log");
+    let seen = std::fs::metadata(&log).unwrap().len();
+    let rewrite = format!(
+        "SET statement_timeout = '2min'; DO $$BEGIN
+             WHILE pg_read_file('{log}', {seen}, 99999999) !~ 'LOCK[ ]TABLE public' LOOP
+                 PERFORM pg_sleep(0.01);
+             END LOOP;
+         END$$; LOCK t; CALL await_waiter(); TRUNCATE t; INSERT INTO t VALUES (8)"
+    );
+    let output = std::thread::scope(|scope| {
+        scope.spawn(|| source.sql(&rewrite));
+        cluster.output(&["import", &source.url(), "--project=one", "--dump", "--jobs=1"])
+    });
+    let said = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success() && said.contains("CONNECTION LIMIT to 2"), "{said}");
+    assert_eq!(cluster.sql("one:main", "TABLE t"), "8");
+}
