@@ -5,6 +5,9 @@
 //! on the size of files. It is the size of a WAL segment, which keeps their WAL writable. A session
 //! that goes on filling the disk with smaller files is terminated.
 //!
+//! Pages are not held against a session while evictions make room, since its writes wait for those.
+//! The disk is then short of room for a burst of WAL, which goes once it is archived.
+//!
 //! A compute's own limit on the local disk is enforced in the same way.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,6 +36,8 @@ const QUIET_INTERVAL: Duration = Duration::from_millis(50);
 /// The disk must stay too full for this long before Postgres is stopped. Temporary files need a
 /// moment to go.
 const STOP_DELAY: Duration = Duration::from_secs(2);
+/// Evictions count as making room for this long after the last one.
+const EVICTION_PERIOD: Duration = Duration::from_secs(2);
 /// The bounds of the growth that is tolerated at a compute's limit. The lower one spares sessions
 /// that only commit.
 const TOLERANCE_MIN: u64 = 4 << 20;
@@ -47,21 +52,57 @@ struct Sample {
     tolerance: u64,
     /// What this compute's temporary files and pages take.
     own_bytes: u64,
+    /// What the temporary files alone take.
+    temporary_bytes: u64,
+    /// Whether only their growth counts.
+    spares_pages: bool,
     /// What each session has written so far.
     written: BTreeMap<i32, u64>,
 }
 
 impl Sample {
-    fn of_disk(disk: DiskSpace, own_bytes: u64, written: BTreeMap<i32, u64>) -> Sample {
-        let is_exhausted = disk.is_left_to_wal();
+    fn of_disk(disk: DiskSpace, own: Own, written: BTreeMap<i32, u64>) -> Sample {
         let tolerance = disk.reserve() / 8;
-        Sample { is_exhausted, tolerance, own_bytes, written }
+        Sample {
+            is_exhausted: disk.is_left_to_wal(),
+            tolerance,
+            own_bytes: own.pages + own.temporary,
+            temporary_bytes: own.temporary,
+            // Below the reserve, commits wait.
+            spares_pages: own.is_evicting && disk.free >= disk.reserve(),
+            written,
+        }
     }
 
     fn of_limit(limit: u64, own_bytes: u64, written: BTreeMap<i32, u64>) -> Sample {
         let tolerance = (limit / 16).clamp(TOLERANCE_MIN, TOLERANCE_MAX);
-        Sample { is_exhausted: own_bytes > limit, tolerance, own_bytes, written }
+        let is_exhausted = own_bytes > limit;
+        Sample {
+            is_exhausted,
+            tolerance,
+            own_bytes,
+            temporary_bytes: 0,
+            spares_pages: false,
+            written,
+        }
     }
+
+    fn growth_since(&self, earlier: &Sample) -> u64 {
+        if self.spares_pages {
+            self.temporary_bytes.saturating_sub(earlier.temporary_bytes)
+        } else {
+            self.own_bytes - earlier.own_bytes
+        }
+    }
+}
+
+/// What a compute has on the disk, in bytes.
+#[derive(Clone, Copy)]
+struct Own {
+    pages: u64,
+    temporary: u64,
+    /// Whether pages have left within [`EVICTION_PERIOD`].
+    is_evicting: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -86,7 +127,7 @@ impl Shortage {
         let since = self.since.insert(since.unwrap_or_else(|| now.clone()));
 
         let allowed = now.tolerance;
-        if !now.is_exhausted || now.own_bytes - since.own_bytes < allowed {
+        if !now.is_exhausted || now.growth_since(since) < allowed {
             return Vec::new();
         }
 
@@ -131,7 +172,12 @@ pub async fn await_room_for_start(board: &Board, seal_dir: &Path) {
 pub async fn watch(board: &Board, local: &LocalDir, pid: i32, segment_size: u32) {
     let mut shortage = Shortage::default();
     let mut usable_at = Instant::now();
+    let mut evicted = board.cache.evicted_bytes();
+    let mut evicted_at = None;
     loop {
+        if std::mem::replace(&mut evicted, board.cache.evicted_bytes()) < evicted {
+            evicted_at = Some(Instant::now());
+        }
         // If the disk cannot be asked, its trouble will show soon enough.
         let disk =
             disk_space(&local.join("wal")).unwrap_or(DiskSpace { size: u64::MAX, free: u64::MAX });
@@ -157,8 +203,10 @@ pub async fn watch(board: &Board, local: &LocalDir, pid: i32, segment_size: u32)
 
         let temporary = local.join("tmp");
         let pages = board.cache.bytes();
+        let is_evicting = evicted_at.is_some_and(|at| at.elapsed() < EVICTION_PERIOD);
         let sampling = spawn_blocking(move || {
-            Sample::of_disk(disk, pages + bytes_in(temporary), sessions::written_bytes(pid))
+            let own = Own { pages, temporary: bytes_in(temporary), is_evicting };
+            Sample::of_disk(disk, own, sessions::written_bytes(pid))
         });
         let Ok(sample) = sampling.await else { continue };
         let is_growing =
@@ -276,9 +324,26 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     /// A disk of 2 GiB is short below 384 MiB, and left to WAL below 256. Session 1 only commits.
-    fn sample(free: u64, own: u64, second: u64) -> Sample {
+    fn sample_of(free: u64, own: Own, second: u64) -> Sample {
         let written = [(1, (400 - free) * MIB / 100), (2, second * MIB)].into();
-        Sample::of_disk(DiskSpace { size: 2048 * MIB, free: free * MIB }, own * MIB, written)
+        Sample::of_disk(DiskSpace { size: 2048 * MIB, free: free * MIB }, own, written)
+    }
+
+    fn sample(free: u64, pages: u64, second: u64) -> Sample {
+        sample_of(free, Own { pages: pages * MIB, temporary: 0, is_evicting: false }, second)
+    }
+
+    #[test]
+    fn pages_that_are_being_evicted_count_only_once_commits_wait() {
+        let actions = |free, pages: u64, temporary: u64| {
+            let own = Own { pages: pages * MIB, temporary: temporary * MIB, is_evicting: true };
+            let mut shortage = Shortage::default();
+            shortage.step(sample(380, 0, 0));
+            shortage.step(sample_of(free, own, 50))
+        };
+        assert_eq!(actions(130, 50, 0), []);
+        assert_eq!(actions(250, 0, 50), [Action::Limit(2)]);
+        assert_eq!(actions(120, 50, 0), [Action::Limit(2)]);
     }
 
     #[test]

@@ -92,7 +92,7 @@ impl Scratch {
         self.state.lock().sealed = extents.map(|extent| extent.object.clone()).collect();
     }
 
-    /// Deletes all objects of the timeline that this mount does not need, also those of earlier computes.
+    /// Deletes all objects of the timeline, of any compute, that this mount does not need.
     pub async fn sweep(&self) -> Result<(), PageClientError> {
         self.sweep_but(|state| {
             let needed = state.objects.keys().filter(|object| Arc::strong_count(object) > 1);
