@@ -6,8 +6,9 @@
 //! values. `pg_dump` does not notice. It also copies a new partition of a table that is left out,
 //! since it is given a list of names.
 //!
-//! No lock protects a type, so the values of an enum or a composite type are written as that type
-//! is at the moment at which their row is read.
+//! Some objects can spoil the dump until its end, because it does not lock them. A table whose
+//! schema is swapped for another looks empty too, and the values of an enum or a composite type are
+//! written as that type is when their row is read.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,30 +18,37 @@ use tokio::time::{Instant, sleep};
 use wire::client::Client;
 
 use crate::connection::{self, row, rows};
-use crate::dump_selection::Extent;
+use crate::dump_selection::{Extent, Relation};
 use crate::dump_survey::{Database, read_contents};
 use crate::session;
 
-/// Each relation and each value of an enum, with what its name leads to.
+/// Each relation and each enum, with what its name leads to, and whether it is an enum.
 const OBJECTS: &str = "\
 SELECT nspname, relname::text, concat(CASE relkind WHEN 'r' THEN relfilenode ELSE c.oid END, ' ',
     hashtext(ARRAY(SELECT concat(attname, ' ', atttypid) FROM pg_attribute
-                   WHERE attrelid = c.oid AND attnum > 0 ORDER BY attnum)::text))
+                   WHERE attrelid = c.oid AND attnum > 0 ORDER BY attnum)::text)), false
 FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
 WHERE relkind IN ('r', 'p', 'v', 'm', 'f', 'S') AND relpersistence <> 't' AND c.oid >= 16384
 UNION ALL
-SELECT nspname, concat(typname, '.', enumlabel), e.oid::text
-FROM pg_enum e JOIN pg_type t ON t.oid = enumtypid JOIN pg_namespace n ON n.oid = typnamespace";
-/// The id of each composite type and of each value of an enum, with a state that changes with the
-/// way in which that is written, and the name of its type.
-const TYPES: &str = "\
-SELECT concat(e.tableoid, ' ', e.oid), e.xmin::text, nspname, typname
+SELECT nspname, typname, t.oid::text, true
+FROM pg_type t JOIN pg_namespace n ON n.oid = typnamespace WHERE typtype = 'e'";
+/// The objects that no dump locks, each with a key, a state and a name: the values of enums,
+/// composite types, the tables with the configuration of extensions, and schemas with tables.
+const UNLOCKED: &str = "\
+SELECT concat('value ', e.oid), e.xmin::text, nspname, typname
 FROM pg_enum e JOIN pg_type t ON t.oid = enumtypid JOIN pg_namespace n ON n.oid = typnamespace
 UNION ALL
-SELECT concat(c.tableoid, ' ', c.oid),
+SELECT concat('type ', c.oid),
     ARRAY(SELECT atttypid FROM pg_attribute WHERE attrelid = c.oid ORDER BY attnum)::text,
     nspname, relname
-FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace WHERE relkind = 'c'";
+FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace WHERE relkind = 'c'
+UNION ALL
+SELECT concat('table ', c.oid), relfilenode::text, nspname, relname
+FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+WHERE relkind = 'r' AND c.oid IN (SELECT unnest(extconfig) FROM pg_extension)
+UNION ALL
+SELECT concat('schema ', nspname), oid::text, nspname, '*' FROM pg_namespace
+WHERE oid IN (SELECT relnamespace FROM pg_class WHERE relkind = 'r' AND relpersistence <> 't')";
 /// The tables that a dump has locked, which are those that it has. None is, once it has ended.
 const LOCKED: &str = "\
 SELECT DISTINCT nspname, relname
@@ -60,8 +68,8 @@ const RESUME_DELAY: Duration = Duration::from_millis(200);
 
 /// The schema and the name of an object.
 type Name = [String; 2];
-/// The answer to [`TYPES`].
-type Types = BTreeMap<String, (String, Name)>;
+/// The answer to [`UNLOCKED`].
+type Unlocked = BTreeMap<String, (String, Name)>;
 
 /// A database's schema at one moment.
 pub struct Schema {
@@ -71,9 +79,9 @@ pub struct Schema {
     skipped: BTreeSet<String>,
     /// The relations whose rows it leaves out.
     left_out: BTreeSet<Name>,
-    /// The answer to [`OBJECTS`].
+    /// The answer to [`OBJECTS`], without the relations that are part of an extension.
     objects: BTreeMap<Name, String>,
-    types: Types,
+    unlocked: Unlocked,
 }
 
 /// A session beside a dump.
@@ -90,16 +98,22 @@ impl Schema {
             bail!("'{}' no longer has the {gone}: check your choice", database.name);
         }
 
+        let name_of = |one: &Relation| [one.schema.clone(), one.name.clone()];
         let relations = contents.relations.values();
+        let dumpable = BTreeSet::from_iter(relations.clone().map(name_of));
         let left_out = relations.filter(|one| selection.extent(&contents, one) != Extent::Rows);
         let skipped = contents.schemas.iter().filter(|name| !selection.takes_schema(name));
         let objects = rows(client, OBJECTS).await?.into_iter();
+        let objects = objects.filter_map(|[schema, name, state, is_enum]| {
+            let name = [schema, name];
+            (is_enum == "t" || dumpable.contains(&name)).then_some((name, state))
+        });
         Ok(Schema {
             options: selection.options(&contents),
             skipped: skipped.cloned().collect(),
-            left_out: left_out.map(|one| [one.schema.clone(), one.name.clone()]).collect(),
-            objects: objects.map(|[schema, name, state]| ([schema, name], state)).collect(),
-            types: read_types(client).await?,
+            left_out: left_out.map(name_of).collect(),
+            objects: objects.collect(),
+            unlocked: read_unlocked(client).await?,
         })
     }
 
@@ -111,21 +125,22 @@ impl Schema {
         let new = now.left_out.difference(&self.left_out);
         let new = new.filter(|name| locked.is_empty() || locked.contains(*name));
         let mut all = changed.map(|(name, _)| name).chain(new);
-        all.find(|name| !self.skipped.contains(&name[0])).or(self.find_changed_type(&now.types))
+        all.find(|name| !self.skipped.contains(&name[0])).or(self.find_unlocked(&now.unlocked))
     }
 
-    /// A type whose values are written in another way `now`. One that is gone had no values in a
-    /// locked table.
-    fn find_changed_type(&self, now: &Types) -> Option<&Name> {
-        let has_changed = |id, state| now.get(id).is_some_and(|(present, _)| present != state);
-        let changed = self.types.iter().filter(|(id, (state, _))| has_changed(*id, state));
-        changed.map(|(_, (_, name))| name).find(|name| !self.skipped.contains(&name[0]))
+    /// A copied object without a lock that has another state `now`. If the dump has needed one that
+    /// is gone, it has failed.
+    fn find_unlocked(&self, now: &Unlocked) -> Option<&Name> {
+        let has_changed = |key, state| now.get(key).is_some_and(|(present, _)| present != state);
+        let changed = self.unlocked.iter().filter(|(key, (state, _))| has_changed(*key, state));
+        let mut names = changed.map(|(_, (_, name))| name);
+        names.find(|name| !self.skipped.contains(&name[0]) && !self.left_out.contains(*name))
     }
 }
 
-async fn read_types(client: &mut Client) -> anyhow::Result<Types> {
-    let types = rows(client, TYPES).await?.into_iter();
-    Ok(types.map(|[id, state, schema, name]| (id, (state, [schema, name]))).collect())
+async fn read_unlocked(client: &mut Client) -> anyhow::Result<Unlocked> {
+    let all = rows(client, UNLOCKED).await?.into_iter();
+    Ok(all.map(|[key, state, schema, name]| (key, (state, [schema, name]))).collect())
 }
 
 /// Reads the schema just before a dump. There is no watcher if the role has only one connection.
@@ -161,11 +176,11 @@ impl Watcher<'_> {
         Ok(before.find_changed(&now, &locked).map(|name| name.join(".")))
     }
 
-    /// The same for types alone, if the tables were found unchanged while the dump had its locks.
-    pub async fn end_with_types(mut self, before: &Schema) -> anyhow::Result<Option<String>> {
-        let now = read_types(&mut self.0).await?;
+    /// The same for the objects without a lock, if the others were found unchanged at the start.
+    pub async fn end_with_unlocked(mut self, before: &Schema) -> anyhow::Result<Option<String>> {
+        let now = read_unlocked(&mut self.0).await?;
         connection::close(self.0).await;
-        Ok(before.find_changed_type(&now).map(|name| name.join(".")))
+        Ok(before.find_unlocked(&now).map(|name| name.join(".")))
     }
 }
 
@@ -178,8 +193,8 @@ mod tests {
         let object = |word: &str| (["s".to_owned(), word[..1].into()], word[1..].to_owned());
         let objects = BTreeMap::from_iter(words.split(' ').map(object));
         let left_out = objects.keys().filter(|name| name[1].as_str() < "a").cloned().collect();
-        let (options, skipped, types) = Default::default();
-        Schema { options, skipped, left_out, objects, types }
+        let (options, skipped, unlocked) = Default::default();
+        Schema { options, skipped, left_out, objects, unlocked }
     }
 
     #[test]

@@ -19,6 +19,8 @@ const PROCEDURES: &str = "
 const TABLES: &str = "
     CREATE TABLE log (a int) PARTITION BY LIST (a); CREATE TABLE later (a int);
     CREATE TYPE mood AS ENUM ('good', 'bad'); CREATE TABLE moods AS SELECT 'good'::mood;
+    CREATE SCHEMA live; CREATE TABLE live.prices AS SELECT 1;
+    CREATE TABLE queue (a int); ALTER EXTENSION plpgsql ADD TABLE queue;
     SELECT lo_from_bytea(1, 'x'); GRANT SELECT ON LARGE OBJECT 1 TO mover;
     GRANT pg_read_all_data TO mover; ALTER ROLE mover SET idle_session_timeout = '1s'";
 
@@ -56,7 +58,7 @@ impl Setup {
     fn expect(&self, project: &str, jobs: &str, migration: &str, words: &str) {
         let (is_done, said) = self.import(project, jobs, migration);
         assert!(is_done && said.contains(words), "{project}: {said}");
-        let rows = "SELECT t.a, moods.* FROM t, moods";
+        let rows = "SELECT t.a, moods.*, prices.* FROM t, moods, live.prices";
         let copied = self.cluster.sql(&format!("{project}:main"), &format!("{rows}; TABLE log"));
         assert_eq!(copied, self.source.sql(rows), "{project}");
     }
@@ -83,7 +85,12 @@ fn a_migration_during_a_dump_costs_no_row_and_no_value() {
     let swap = "LOCK pg_largeobject; {checked}; CALL await_waiter();
         ALTER TYPE mood RENAME VALUE 'good' TO 'x'; ALTER TYPE mood RENAME VALUE 'bad' TO 'good';
         ALTER TYPE mood RENAME VALUE 'x' TO 'bad'";
-    setup.expect("swapped", "--jobs=2", swap, "has changed the type public.mood during");
+    setup.expect("swapped", "--jobs=2", swap, "has changed public.mood during");
+
+    let replace = "LOCK pg_largeobject; {checked}; CALL await_waiter();
+        CREATE SCHEMA staging; CREATE TABLE staging.prices AS SELECT 2;
+        ALTER SCHEMA live RENAME TO former; ALTER SCHEMA staging RENAME TO live";
+    setup.expect("replaced", "--jobs=1", replace, "has changed live.* during");
 }
 
 #[test]
@@ -91,6 +98,11 @@ fn a_dump_copes_with_a_deadlock_a_renamed_choice_and_a_single_connection() {
     let setup = Setup::new();
     let deadlock = "SET deadlock_timeout = '1min'; LOCK later; CALL await_waiter(); LOCK t";
     setup.expect("deadlock", "--jobs=2", deadlock, "deadlock detected");
+
+    // The dump does not read this table of an extension.
+    let truncate = "LOCK t; CALL await_waiter(); TRUNCATE queue";
+    let (is_done, said) = setup.import("extension", "--jobs=1", truncate);
+    assert!(is_done && !said.contains("has changed"), "{said}");
 
     let (is_done, said) = setup.import("renamed", "--jobs=2", "ALTER TABLE log RENAME TO former");
     assert!(!is_done && said.contains("no longer has the table 'log'"), "{said}");

@@ -441,7 +441,11 @@ fn explain_dump(error: anyhow::Error) -> anyhow::Error {
         error
     } else if said.contains("could not obtain lock") || said.contains("deadlock detected") {
         // A job gives up if a statement such as ALTER TABLE waits for the dump.
-        Temporary(said).into()
+        Temporary(format!(
+            "{said}\nIf the source keeps truncating or altering a table, give --exclude-table-data \
+             for it, or --jobs 1, for which such statements wait"
+        ))
+        .into()
     } else if is_full.iter().any(|words| said.contains(words)) {
         anyhow!("{said}\nWith --jobs 1, the dump needs only two connections to the source")
     } else if said.contains("Query was: ") || said.contains("Command was: ") {
@@ -512,7 +516,11 @@ fn stream(
         signals.has_written() || restored.is_ok(),
         Temporary("pg_dump has failed at its start, and has said why".into())
     );
-    ensure!(!has_failed, "pg_dump has failed, and has said why");
+    ensure!(
+        !has_failed,
+        "pg_dump has failed, and has said why. If a migration has run on the source meanwhile, \
+         repeat the command"
+    );
     restored
 }
 

@@ -112,15 +112,15 @@ pub fn watch<T>(
 enum Change {
     /// Before the dump had its locks.
     AtStart(String),
-    /// A type, at any time during the dump.
-    OfType(String),
+    /// At any time during the dump, which has no lock on it.
+    Unlocked(String),
     /// At some time, since the role has no connection to spare for a closer look.
     Unwatched(String),
 }
 
 impl Change {
     fn name(&self) -> &str {
-        let (Change::AtStart(name) | Change::OfType(name) | Change::Unwatched(name)) = self;
+        let (Change::AtStart(name) | Change::Unlocked(name) | Change::Unwatched(name)) = self;
         name
     }
 
@@ -130,9 +130,9 @@ impl Change {
                 "the source has changed {name} just as the dump began, which can spoil that. If it \
                  keeps doing so, leave that out, or the rows of a table with --exclude-table-data"
             ),
-            Change::OfType(name) => format!(
-                "the source has changed the type {name} during the dump, which can spoil the \
-                 values of that type. Let such a migration wait until the dump has ended"
+            Change::Unlocked(name) => format!(
+                "the source has changed {name} during the dump, which can spoil that. Let such a \
+                 migration wait until the dump has ended, or leave that out"
             ),
             Change::Unwatched(name) => format!(
                 "the source has changed {name}, which may have spoilt the dump. Raise the role's \
@@ -167,7 +167,7 @@ async fn find_change(
     let watcher = match dump_migrations::resume(database).await {
         Ok(watcher) => watcher,
         Err(error) => {
-            let what = if is_watched { "types" } else { "tables or types" };
+            let what = if is_watched { "schemas or types" } else { "any object" };
             warn(printable(&format!(
                 "the dump may be wrong if a migration has changed {what} while it ran, and that \
                  cannot be checked: {error:#}"
@@ -176,7 +176,7 @@ async fn find_change(
         }
     };
     Ok(if is_watched {
-        watcher.end_with_types(before).await?.map(Change::OfType)
+        watcher.end_with_unlocked(before).await?.map(Change::Unlocked)
     } else {
         watcher.end(before).await?.map(Change::Unwatched)
     })
