@@ -33,7 +33,7 @@ UNION ALL
 SELECT nspname, typname, t.oid::text, true
 FROM pg_type t JOIN pg_namespace n ON n.oid = typnamespace WHERE typtype = 'e'";
 /// The objects that no dump locks, each with a key, a state and a name: the values of enums,
-/// composite types, the tables with the configuration of extensions, and schemas with tables.
+/// composite types, and the tables with the configuration of extensions.
 const UNLOCKED: &str = "\
 SELECT concat('value ', e.oid), e.xmin::text, nspname, typname
 FROM pg_enum e JOIN pg_type t ON t.oid = enumtypid JOIN pg_namespace n ON n.oid = typnamespace
@@ -43,12 +43,13 @@ SELECT concat('type ', c.oid),
     nspname, relname
 FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace WHERE relkind = 'c'
 UNION ALL
-SELECT concat('table ', c.oid), relfilenode::text, nspname, relname
+SELECT format('table %I.%I', nspname, relname), relfilenode::text, nspname, relname
 FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
-WHERE relkind = 'r' AND c.oid IN (SELECT unnest(extconfig) FROM pg_extension)
-UNION ALL
-SELECT concat('schema ', nspname), oid::text, nspname, '*' FROM pg_namespace
-WHERE oid IN (SELECT relnamespace FROM pg_class WHERE relkind = 'r' AND relpersistence <> 't')";
+WHERE relkind = 'r' AND c.oid IN (SELECT unnest(extconfig) FROM pg_extension)";
+/// The schemas with tables, each with its oid and the version of its row.
+const SCHEMAS: &str = "\
+SELECT nspname, oid, xmin FROM pg_namespace
+WHERE oid IN (SELECT relnamespace FROM pg_class WHERE relkind = 'r')";
 /// The tables that a dump has locked, which are those that it has. None is, once it has ended.
 const LOCKED: &str = "\
 SELECT DISTINCT nspname, relname
@@ -82,6 +83,8 @@ pub struct Schema {
     /// The answer to [`OBJECTS`], without the relations that are part of an extension.
     objects: BTreeMap<Name, String>,
     unlocked: Unlocked,
+    /// The answer to [`SCHEMAS`] for those from which rows are copied.
+    versions: BTreeMap<String, [String; 2]>,
 }
 
 /// A session beside a dump.
@@ -101,7 +104,11 @@ impl Schema {
         let name_of = |one: &Relation| [one.schema.clone(), one.name.clone()];
         let relations = contents.relations.values();
         let dumpable = BTreeSet::from_iter(relations.clone().map(name_of));
-        let left_out = relations.filter(|one| selection.extent(&contents, one) != Extent::Rows);
+        let (copied, left_out): (Vec<_>, Vec<_>) =
+            relations.partition(|one| selection.extent(&contents, one) == Extent::Rows);
+        let copied = BTreeSet::from_iter(copied.iter().map(|one| &one.schema));
+        let mut versions = read_versions(client).await?;
+        versions.retain(|name, _| copied.contains(name));
         let skipped = contents.schemas.iter().filter(|name| !selection.takes_schema(name));
         let objects = rows(client, OBJECTS).await?.into_iter();
         let objects = objects.filter_map(|[schema, name, state, is_enum]| {
@@ -111,9 +118,10 @@ impl Schema {
         Ok(Schema {
             options: selection.options(&contents),
             skipped: skipped.cloned().collect(),
-            left_out: left_out.map(name_of).collect(),
+            left_out: left_out.into_iter().map(name_of).collect(),
             objects: objects.collect(),
             unlocked: read_unlocked(client).await?,
+            versions,
         })
     }
 
@@ -136,6 +144,11 @@ impl Schema {
         let mut names = changed.map(|(_, (_, name))| name);
         names.find(|name| !self.skipped.contains(&name[0]) && !self.left_out.contains(*name))
     }
+}
+
+async fn read_versions(client: &mut Client) -> anyhow::Result<BTreeMap<String, [String; 2]>> {
+    let all = rows(client, SCHEMAS).await?.into_iter();
+    Ok(all.map(|[name, oid, xmin]| (name, [oid, xmin])).collect())
 }
 
 async fn read_unlocked(client: &mut Client) -> anyhow::Result<Unlocked> {
@@ -166,7 +179,30 @@ pub async fn resume(database: &Database) -> anyhow::Result<Watcher<'_>> {
     }
 }
 
+/// What has happened to the schemas from which rows are copied.
+#[derive(Default)]
+pub struct SchemaChanges {
+    /// Their names now lead to others.
+    pub replaced: Vec<String>,
+    /// These have had a `GRANT`, or were renamed and back. The catalog does not show which.
+    pub touched: Vec<String>,
+}
+
 impl Watcher<'_> {
+    /// Compares the schemas with those `before` the dump. If one is gone, it was dropped after the
+    /// dump had released its tables, or the dump has failed.
+    pub async fn compare_schemas(&mut self, before: &Schema) -> anyhow::Result<SchemaChanges> {
+        let mut changes = SchemaChanges::default();
+        for (name, [oid, xmin]) in read_versions(&mut self.0).await? {
+            match before.versions.get(&name) {
+                Some([former, _]) if *former != oid => changes.replaced.push(name),
+                Some([_, former]) if *former != xmin => changes.touched.push(name),
+                _ => {}
+            }
+        }
+        Ok(changes)
+    }
+
     /// Ends the session, once the dump has its locks. Returns an object that has changed since the
     /// schema was as `before`.
     pub async fn end(mut self, before: &Schema) -> anyhow::Result<Option<String>> {
@@ -193,8 +229,8 @@ mod tests {
         let object = |word: &str| (["s".to_owned(), word[..1].into()], word[1..].to_owned());
         let objects = BTreeMap::from_iter(words.split(' ').map(object));
         let left_out = objects.keys().filter(|name| name[1].as_str() < "a").cloned().collect();
-        let (options, skipped, unlocked) = Default::default();
-        Schema { options, skipped, left_out, objects, unlocked }
+        let (options, skipped, unlocked, versions) = Default::default();
+        Schema { options, skipped, left_out, objects, unlocked, versions }
     }
 
     #[test]

@@ -90,7 +90,11 @@ fn a_migration_during_a_dump_costs_no_row_and_no_value() {
     let replace = "LOCK pg_largeobject; {checked}; CALL await_waiter();
         CREATE SCHEMA staging; CREATE TABLE staging.prices AS SELECT 2;
         ALTER SCHEMA live RENAME TO former; ALTER SCHEMA staging RENAME TO live";
-    setup.expect("replaced", "--jobs=1", replace, "has changed live.* during");
+    setup.expect("replaced", "--jobs=1", replace, "has changed the schema live during");
+
+    let undo = "LOCK pg_largeobject; {checked}; CALL await_waiter();
+        ALTER SCHEMA live RENAME TO aside; ALTER SCHEMA aside RENAME TO live";
+    setup.expect("undone", "--jobs=2", undo, "can empty their tables here: live");
 }
 
 #[test]

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
-use import::dump_migrations::{self, Schema, Watcher};
+use import::dump_migrations::{self, Schema, SchemaChanges, Watcher};
 use import::dump_survey::Database;
 use tokio::time::sleep;
 
@@ -164,7 +164,7 @@ async fn find_change(
         sleep(END_POLL_INTERVAL).await;
     }
     // A password may have expired by now, as the tokens of managed services do within minutes.
-    let watcher = match dump_migrations::resume(database).await {
+    let mut watcher = match dump_migrations::resume(database).await {
         Ok(watcher) => watcher,
         Err(error) => {
             let what = if is_watched { "schemas or types" } else { "any object" };
@@ -175,11 +175,23 @@ async fn find_change(
             return Ok(None);
         }
     };
-    Ok(if is_watched {
+    let SchemaChanges { replaced, touched } = watcher.compare_schemas(before).await?;
+    let other = if is_watched {
         watcher.end_with_unlocked(before).await?.map(Change::Unlocked)
     } else {
         watcher.end(before).await?.map(Change::Unwatched)
-    })
+    };
+    let change =
+        replaced.first().map(|name| Change::Unlocked(format!("the schema {name}"))).or(other);
+    // Some sources repeat their grants all day, so that must not repeat the dump.
+    if change.is_none() && !touched.is_empty() {
+        warn(printable(&format!(
+            "these schemas have had a GRANT during the dump, which is harmless, or were swapped \
+             for others and back, which can empty their tables here: {:.1000}",
+            touched.join(", ")
+        )));
+    }
+    Ok(change)
 }
 
 /// Waits until the dump has written something, or has ended.
