@@ -34,6 +34,7 @@ mod rules;
 
 mod shared;
 
+pub mod peer_cache;
 mod timeline;
 
 mod ingest;

@@ -105,6 +105,13 @@ impl Hosts {
         hosts.install(count)
     }
 
+    /// As [`Hosts::start_with_far_store`], with these lines in each `node.toml`.
+    pub fn start_far_with(count: usize, settings: &str) -> Hosts {
+        let mut hosts = Hosts::far_from_store();
+        hosts.settings = settings.into();
+        hosts.install(count)
+    }
+
     /// The store of hosts that were started with one that is far.
     pub fn far_store(&self) -> &FarStore {
         self.far_store.as_ref().expect("a far store")

@@ -36,6 +36,9 @@ pub const LAST_BRANCH_PORT: u16 = 32_767;
 pub const HEARTBEATS: &str = "heartbeats";
 /// The management API of the node that is in control.
 pub const API: &str = "api";
+/// A node's part of the cache that all hosts share: its socket, its folder, and its name in a
+/// status.
+pub const PEER_CACHE: &str = "peer-cache";
 
 /// A process's listener for the Postgres protocol.
 pub fn pg_service(id: &str) -> String {
@@ -61,6 +64,16 @@ pub fn socket_service(id: &str) -> String {
 /// Where a node's proxy takes the clients that other proxies bring.
 pub fn proxy_service(node_id: NodeId) -> String {
     format!("proxy-{node_id}/pg")
+}
+
+/// Where a node serves its parts of layers.
+pub fn peer_cache_service(node_id: NodeId) -> String {
+    format!("{PEER_CACHE}-{node_id}/pg")
+}
+
+/// The socket in each node's folder that leads there.
+pub fn route_to_peer_cache(node_id: NodeId) -> String {
+    format!("to-{PEER_CACHE}-{node_id}")
 }
 
 /// One node's own management API.

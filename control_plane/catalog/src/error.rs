@@ -68,6 +68,12 @@ pub enum CatalogError {
         /// What it makes.
         subject: String,
     },
+    /// The project with this name is on its way to another pageserver.
+    #[error("the project '{0}' is moving to another pageserver: try again when that has ended")]
+    Moving(String),
+    /// The project with this name cannot move, for this reason.
+    #[error("the project '{0}' cannot move, because {1}")]
+    CannotMove(String, String),
     /// Every port belongs to an endpoint.
     #[error("all ports for endpoints belong to branches: delete some")]
     NoPort,
@@ -217,7 +223,8 @@ impl CatalogError {
                 conflict(Code::QuorumLost)
             }
             Error::NoOperation(_) => (StatusCode::NOT_FOUND, Code::OperationNotFound),
-            Error::InOperation { .. } => conflict(Code::OperationUnderWay),
+            Error::InOperation { .. } | Error::Moving(_) => conflict(Code::OperationUnderWay),
+            Error::CannotMove(..) => conflict(Code::Conflict),
             Error::NoPort => conflict(Code::NoPort),
             Error::HasChildren { .. } => conflict(Code::BranchHasChildren),
             Error::Protected(_) | Error::ProtectedInProject(_) => conflict(Code::BranchProtected),

@@ -23,8 +23,10 @@ impl FeatureLevel {
     pub const SIZES: FeatureLevel = FeatureLevel(5);
     /// An imported project can get a new copy of its source, and a masked copy.
     pub const REFRESH: FeatureLevel = FeatureLevel(6);
+    /// A project can move to another pageserver.
+    pub const PROJECT_MOVES: FeatureLevel = FeatureLevel(7);
     /// The level of this program.
-    pub const OWN: FeatureLevel = FeatureLevel::REFRESH;
+    pub const OWN: FeatureLevel = FeatureLevel::PROJECT_MOVES;
 
     /// The level of a node that has last started with `version`.
     pub(crate) fn of(version: &str, recorded: Option<&RecordedLevel>) -> FeatureLevel {

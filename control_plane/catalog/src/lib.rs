@@ -26,6 +26,7 @@ mod invariants;
 mod operation_changes;
 pub mod placement;
 mod project_changes;
+pub mod project_moves;
 pub mod recovery;
 pub mod refresh_changes;
 pub mod roster;

@@ -21,8 +21,12 @@ impl Catalog {
         self.operations.iter().filter(|operation| operation.is_active())
     }
 
-    /// Fails while an operation is making the project or the directory `subject`.
+    /// Fails while an operation is making the project or the directory `subject`, and while that
+    /// project moves.
     pub fn check_no_operation_on(&self, subject: &str) -> Result<(), CatalogError> {
+        if self.projects.get(subject).is_some_and(|project| project.moving.is_some()) {
+            return Err(CatalogError::Moving(subject.into()));
+        }
         match self.active_operations().find(|one| one.subject == subject).cloned() {
             Some(Operation { id, kind, subject, .. }) => {
                 Err(CatalogError::InOperation { id, kind, subject })

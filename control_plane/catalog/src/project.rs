@@ -185,9 +185,18 @@ pub struct Project {
     pub name: String,
     /// Its number, which no other project has or had.
     pub number: u32,
-    /// The pageserver that has all its timelines. Never changes.
+    /// The pageserver that has all its timelines, unless it is moving.
     #[serde(default, skip_serializing_if = "PageserverId::is_first")]
     pub pageserver: PageserverId,
+    /// Present while its timelines go to another.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub moving: Option<Move>,
+    /// The version of the catalog with which its last move has ended.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub moved_at: Option<u64>,
+    /// No other project is put on [its pageserver](Project::next_pageserver).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_alone: bool,
     /// When it was made.
     pub created_at: Timestamp,
     /// What its branches share.
@@ -225,6 +234,27 @@ pub struct Project {
     pub unknown: serde_json::Map<String, serde_json::Value>,
 }
 
+/// A project's way to another pageserver. See [`crate::project_moves`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Move {
+    /// That pageserver.
+    pub to: PageserverId,
+    /// Higher than that of each earlier move of the project.
+    pub number: u64,
+}
+
+impl Project {
+    /// The pageserver that it has, or is moving to.
+    pub fn next_pageserver(&self) -> PageserverId {
+        self.moving.map_or(self.pageserver, |moving| moving.to)
+    }
+
+    /// The pageservers that may have timelines of it.
+    fn pageservers(&self) -> impl Iterator<Item = PageserverId> {
+        [self.pageserver].into_iter().chain(self.moving.map(|moving| moving.to))
+    }
+}
+
 /// How a project's first data is made. None of this can change later.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Origin {
@@ -252,6 +282,8 @@ pub struct Projects {
     by_name: OrdMap<Arc<str>, Arc<Project>>,
     /// How many of them each pageserver has.
     counts: OrdMap<PageserverId, usize>,
+    /// The pageservers that one of them has to itself.
+    reserved: BTreeSet<PageserverId>,
     /// See [`Projects::watched`].
     watched: OrdMap<Arc<str>, Arc<Project>>,
     /// Put or removed since [`Projects::take_changed`].
@@ -263,10 +295,11 @@ impl Projects {
     pub fn put(&mut self, project: Project) {
         self.remove(&project.name);
         self.changed.insert(project.name.clone());
-        *self.counts.entry(project.pageserver).or_default() += 1;
+        project.pageservers().for_each(|id| *self.counts.entry(id).or_default() += 1);
+        self.reserved.extend(project.is_alone.then(|| project.next_pageserver()));
         let project = Arc::new(project);
-        if project.copy_for.is_some() || project.refresh.as_ref().is_some_and(Refresh::is_automatic)
-        {
+        let is_refreshed = project.refresh.as_ref().is_some_and(Refresh::is_automatic);
+        if project.copy_for.is_some() || is_refreshed || project.moving.is_some() {
             self.watched.insert(project.name.as_str().into(), project.clone());
         }
         self.by_name.insert(project.name.as_str().into(), project);
@@ -277,8 +310,13 @@ impl Projects {
         let Some(project) = self.by_name.remove(name) else { return };
         self.changed.insert(name.to_owned());
         self.watched.remove(name);
-        if let Some(others) = self.counts.remove(&project.pageserver).filter(|count| *count > 1) {
-            self.counts.insert(project.pageserver, others - 1);
+        for id in project.pageservers() {
+            if let Some(others) = self.counts.remove(&id).filter(|count| *count > 1) {
+                self.counts.insert(id, others - 1);
+            }
+        }
+        if project.is_alone {
+            self.reserved.remove(&project.next_pageserver());
         }
     }
 
@@ -287,13 +325,30 @@ impl Projects {
         self.counts.keys().copied()
     }
 
-    /// Of the first `count` pageservers, the one with the fewest projects, the first project
-    /// included.
+    /// How many projects a pageserver has or gets, the first project included.
+    pub fn count_on(&self, id: PageserverId) -> usize {
+        self.counts.get(&id).copied().unwrap_or_default() + usize::from(id.is_first())
+    }
+
+    /// Whether one project has that pageserver to itself.
+    pub fn is_reserved(&self, id: PageserverId) -> bool {
+        self.reserved.contains(&id)
+    }
+
+    /// How many such pageservers there are.
+    pub fn count_reserved(&self) -> usize {
+        self.reserved.len()
+    }
+
+    /// Of the first `count` pageservers that take further projects, the one with the fewest.
     pub fn emptiest_pageserver(&self, count: u32) -> PageserverId {
-        let projects = |id: &PageserverId| {
-            self.counts.get(id).copied().unwrap_or_default() + usize::from(id.is_first())
-        };
-        (0..count).map(PageserverId).min_by_key(projects).unwrap_or_default()
+        let open = (0..count).map(PageserverId).filter(|id| !self.is_reserved(*id));
+        open.min_by_key(|id| self.count_on(*id)).unwrap_or_default()
+    }
+
+    /// The first pageserver without any project.
+    pub fn unused_pageserver(&self) -> PageserverId {
+        (0..u32::MAX).map(PageserverId).find(|id| self.count_on(*id) == 0).unwrap_or_default()
     }
 
     /// The names of the projects that were put or removed since the last call.
@@ -311,7 +366,7 @@ impl Projects {
         self.by_name.values().map(Arc::as_ref)
     }
 
-    /// Those that are refreshed without a command, and the temporary projects of refreshes.
+    /// Those that move or are refreshed without a command, and the temporary projects of refreshes.
     pub fn watched(&self) -> impl Iterator<Item = &Project> {
         self.watched.values().map(Arc::as_ref)
     }

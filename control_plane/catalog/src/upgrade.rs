@@ -66,6 +66,9 @@ fn project_after(old: Project, fresh: &Project) -> Project {
         name: fresh.name.clone(),
         number: fresh.number,
         pageserver: fresh.pageserver,
+        moving: fresh.moving,
+        moved_at: fresh.moved_at,
+        is_alone: fresh.is_alone,
         created_at: fresh.created_at,
         import: fresh.import.clone(),
         // Its source has the old major.

@@ -29,7 +29,8 @@ use node::shared::blocking;
 use node::shared::node::Node;
 use node::shared::state::SharedState;
 use node::supervisor::{
-    caches, computes, hosting, pages, probes, storage_roles, supervision, tokens, workers,
+    caches, computes, hosting, pages, pageserver_links, probes, storage_roles, supervision, tokens,
+    workers,
 };
 use planner::observed::view::View;
 use safekeeper::{Registration, Verdict};
@@ -179,6 +180,7 @@ async fn start_tasks(
     tasks.spawn(tokens::keep_renewing(state.clone()).boxed());
     tasks.spawn(supervision::supervise(state.clone()).boxed());
     tasks.spawn(pages::run(state.clone()).boxed());
+    tasks.spawn(pageserver_links::run(state.clone()).boxed());
     tasks.spawn(hosting::run(state.clone()).boxed());
     tasks.spawn(workers::run(state.clone()).boxed());
     tasks.spawn(caches::run(state.clone()).boxed());

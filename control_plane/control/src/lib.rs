@@ -31,6 +31,7 @@ pub mod projects;
 pub mod startup;
 
 pub mod masking;
+pub mod project_moves;
 pub mod refresh;
 
 mod console;

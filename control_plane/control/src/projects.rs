@@ -180,6 +180,12 @@ pub struct ProjectInfo {
     /// The process that serves its pages.
     #[serde(default)]
     pub pageserver: String,
+    /// The one that it is moving to.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub moving_to: Option<String>,
+    /// Whether it has its pageserver to itself, or is about to.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub alone: bool,
     /// How many branches it has.
     pub branches: u64,
     /// What it has used. Only the answers to `GET` have this, and only if it can be told.
@@ -234,6 +240,8 @@ pub fn describe(
         clients: ClientRules::of(catalog.clients_of(name)),
         sizes: SizeRules::of(catalog.clients_of(name)),
         pageserver: pageserver_id(project.map(|project| project.pageserver).unwrap_or_default()),
+        moving_to: project.and_then(|project| project.moving).map(|own| pageserver_id(own.to)),
+        alone: project.is_some_and(|project| project.is_alone),
         branches: catalog.live_branches_of(name).count() as u64,
         recoverable_until: main.and_then(|main| main.expires_at),
         usage: None,
@@ -426,6 +434,9 @@ pub(crate) fn plan_project(
         import: None,
         refresh: None,
         copy_for: None,
+        moving: None,
+        moved_at: None,
+        is_alone: false,
         first_system_id: None,
         database,
         history_seconds: new

@@ -4,6 +4,8 @@
 use catalog::branch::BranchId;
 use catalog::operation::Event;
 use catalog::placement::SeenEndpoint;
+use catalog::project::Move;
+use catalog::project_moves::Destination;
 use catalog::roster::{NodeState, Roster};
 use catalog::{Catalog, CatalogError};
 use consensus::{Configuration, Member};
@@ -90,6 +92,8 @@ pub enum CatalogChange {
     Operation(String, Event, Timestamp),
     /// See [`Catalog::begin_due_refresh`].
     BeginRefresh(String, Timestamp, Timestamp),
+    /// Begins to move this project to a pageserver that it has to itself.
+    GiveOwnPageserver(String),
 }
 
 /// When the compute of a new placement starts.
@@ -142,6 +146,8 @@ pub enum StorageWork {
     Expire(BranchId),
     /// Deletes the temporary project of a refresh that has failed, with its slot on the source.
     DeleteCopy(String),
+    /// Has the timelines of this project handed over, and ends its move.
+    MoveProject(String, Move),
     /// Tells the pageserver how much history each timeline needs.
     SetRetention,
     /// Deletes the WAL of a deleted parent whose pages its children have now.
@@ -212,6 +218,9 @@ impl CatalogChange {
             }
             CatalogChange::BeginRefresh(project, due, now) => {
                 return Ok(catalog.begin_due_refresh(project, *due, *now));
+            }
+            CatalogChange::GiveOwnPageserver(project) => {
+                return Ok(catalog.begin_move(project, Destination::Alone).is_ok());
             }
             CatalogChange::BeginQuorumChange(seen, successors) => {
                 let is_same = catalog.quorum == *seen;

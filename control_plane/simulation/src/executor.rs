@@ -34,6 +34,9 @@ impl World {
         let generation = catalog.map(|catalog| catalog.quorum.generation);
         let has_gaps = self.now.as_secs().is_multiple_of(10)
             && catalog.is_some_and(|catalog| self.has_gaps(id, catalog));
+        let projects = catalog.iter().flat_map(|catalog| catalog.projects.all());
+        let large = projects.filter(|project| self.has_moves && project.number % 2 == 0);
+        let large_projects = large.map(|project| project.name.clone()).collect();
 
         let Some(node) = self.node_mut(id) else { return Plan::default() };
         let has_returned = node
@@ -44,6 +47,7 @@ impl World {
         node.storage.needs_repair |=
             has_returned | (std::mem::replace(&mut node.generation, generation) != generation);
         node.storage.has_gaps = has_gaps;
+        node.storage.large_projects = large_projects;
         node.storage.disks = Some(disks);
 
         node.history.observe(&node.view, clocks);
@@ -91,6 +95,9 @@ impl World {
             if is_done {
                 self.note(format_args!("n{id}: {}: {}", planned.what, planned.why));
             }
+        }
+        if self.has_moves {
+            self.check_owners();
         }
     }
 
@@ -218,6 +225,7 @@ impl World {
             StorageWork::Branch(timeline_id, step) => self.take_step(id, *timeline_id, *step),
             StorageWork::Expire(branch_id) => self.expire(id, *branch_id),
             StorageWork::DeleteCopy(name) => self.delete_copy(id, name),
+            StorageWork::MoveProject(name, moving) => self.carry_out_move(id, name, *moving),
             StorageWork::SetRetention => {
                 let catalog = catalog?;
                 let seconds = cluster_retention(&self.node(id)?.view);

@@ -21,6 +21,7 @@ mod faults;
 mod invariants;
 mod node;
 mod operator;
+mod project_moves;
 mod refreshes;
 mod safekeepers;
 mod workers;
@@ -30,4 +31,6 @@ mod run;
 mod scale;
 
 pub use rules::{Flaw, Invariant, Violation};
-pub use run::{FIRST_SEED_WITH_REFRESHES, FIRST_SEED_WITH_SIZES, Run, simulate};
+pub use run::{
+    FIRST_SEED_WITH_MOVES, FIRST_SEED_WITH_REFRESHES, FIRST_SEED_WITH_SIZES, Run, simulate,
+};

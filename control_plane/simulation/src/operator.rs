@@ -44,6 +44,7 @@ enum Command {
     Recover,
     Operation,
     Refresh,
+    MoveProject,
 }
 
 const COMMANDS: [Command; 24] = {
@@ -129,6 +130,9 @@ impl World {
         if self.has_refreshes && self.random.random_ratio(1, 6) {
             return Some(Command::Refresh);
         }
+        if self.has_moves && self.random.random_ratio(1, 3) {
+            return Some(Command::MoveProject);
+        }
         let mut command = *COMMANDS.choose(&mut self.random)?;
         if self.memory_bytes.is_some()
             && let Command::Start(kind) | Command::Stop(kind) = &mut command
@@ -171,6 +175,7 @@ impl World {
             }
             Command::Operation => self.begin_or_cancel_operation(id),
             Command::Refresh => self.make_refresh_due(id),
+            Command::MoveProject => self.move_project(id, branch.project()),
             Command::Import => self.import(id),
             Command::GoOnWithImport => self.go_on_with_import(id, &catalog),
             Command::Create | Command::Start(EndpointKind::Replica(_))

@@ -47,6 +47,8 @@ pub enum Invariant {
     CatalogStaysSmall,
     /// A worker cannot change an operation that has moved to another node.
     OperationsHaveOneWorker,
+    /// Unless a project is moving, its pageserver has all its timelines.
+    TimelinesAreWithTheirProject,
     /// A restore succeeds in a cluster without faults.
     RestoresSucceed,
     /// At rest, at most one node is in control, but for three seconds in all.
@@ -69,6 +71,8 @@ pub enum Invariant {
 /// A way in which a control plane can go wrong. Most of them were faults of an earlier version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Flaw {
+    /// The move of a project ends although only some of its timelines were handed over.
+    MoveEndsEarly,
     /// A move leaves the generation as it is.
     MoveKeepsGeneration,
     /// A new endpoint gets the lowest free port.

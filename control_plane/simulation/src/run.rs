@@ -22,6 +22,8 @@ use crate::world::{Disk, Ledger, TENANT, World};
 pub const FIRST_SEED_WITH_SIZES: u64 = 1 << 32;
 /// From this seed on, an imported project is refreshed too.
 pub const FIRST_SEED_WITH_REFRESHES: u64 = 1 << 33;
+/// From this seed on, projects move to other pageservers too.
+pub const FIRST_SEED_WITH_MOVES: u64 = 1 << 34;
 /// In one step, each node gets one heartbeat from each other, and acts once.
 const STEP: Duration = Duration::from_millis(250);
 /// The step after one in which nothing happened.
@@ -107,6 +109,8 @@ impl World {
         let mut world = World {
             capacity,
             memory_bytes: (seed >= FIRST_SEED_WITH_SIZES).then_some(4 << 30),
+            owners: Default::default(),
+            has_moves: seed >= FIRST_SEED_WITH_MOVES,
             has_refreshes: seed >= FIRST_SEED_WITH_REFRESHES,
             // The search for another flaw takes longer with it.
             has_sleep: flaw.map_or(seed % 4 == 3, |flaw| flaw == Flaw::SleepIsUnseen),
@@ -153,7 +157,7 @@ impl World {
         for _ in 0..[0, 0, 1, 2, 3, 8][self.random.random_range(0..6)] {
             self.create_branch(NodeId(1), &main);
         }
-        if self.random.random_ratio(1, 4) {
+        if self.random.random_ratio(1, 4) || self.has_moves {
             for _ in 0..self.random.random_range(1..=4) {
                 self.create_project(NodeId(1));
             }

@@ -186,6 +186,11 @@ pub struct World {
     pub memory_bytes: Option<u64>,
     /// Whether it has a project that is refreshed.
     pub has_refreshes: bool,
+    /// Whether projects move to other pageservers.
+    pub has_moves: bool,
+    /// For each timeline that has met a move: its pageserver, and the move that has brought it
+    /// there.
+    pub owners: BTreeMap<TimelineId, (PageserverId, u64)>,
     /// Whether endpoints sleep now and then.
     pub has_sleep: bool,
     /// How long the object store takes for each read.
@@ -330,8 +335,13 @@ impl World {
 
     /// Whether the pageserver of a branch answers a node, on the host where that believes it to be.
     pub fn has_pages(&self, from: NodeId, branch: &Branch) -> bool {
-        self.node(from)
-            .is_some_and(|node| self.has_pageserver(from, node.view.pageserver_of(branch)))
+        let Some(asked) = self.node(from).map(|node| node.view.pageserver_of(branch)) else {
+            return false;
+        };
+        let has_all = |catalog: &Arc<Catalog>| {
+            catalog.branches.lineage(branch).all(|one| self.owner_of(catalog, one).0 == asked)
+        };
+        self.has_pageserver(from, asked) && (!self.has_moves || self.catalog.iter().all(has_all))
     }
 
     /// The same for the pageserver with this number.

@@ -4,7 +4,10 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use simulation::{FIRST_SEED_WITH_REFRESHES, FIRST_SEED_WITH_SIZES, Flaw, Invariant, simulate};
+use simulation::{
+    FIRST_SEED_WITH_MOVES, FIRST_SEED_WITH_REFRESHES, FIRST_SEED_WITH_SIZES, Flaw, Invariant,
+    simulate,
+};
 
 /// Worlds in an ordinary run.
 const SEEDS: u64 = 2000;
@@ -64,6 +67,25 @@ fn worlds_with_sizes_and_several_replicas_keep_all_invariants() {
     for seed in (FIRST_SEED_WITH_SIZES..).take(SEEDS as usize / 4) {
         assert_eq!(simulate(seed, None).violations, [], "world {seed}");
     }
+}
+
+#[test]
+fn worlds_with_moving_projects_keep_all_invariants() {
+    let mut seeds = (FIRST_SEED_WITH_MOVES..).take(SEEDS as usize / 4);
+    let mut log = Vec::new();
+    for seed in seeds.clone() {
+        let run = simulate(seed, None);
+        assert_eq!(run.violations, [], "world {seed}");
+        log.extend(run.log.into_iter().filter(|line| line.contains("the project")));
+    }
+    let count = |words| log.iter().filter(|line| line.contains(words)).count();
+    assert!(count("move the project") > 100 && count("a pageserver to itself") > 5);
+
+    let stays_behind = |seed| {
+        let violations = simulate(seed, Some(Flaw::MoveEndsEarly)).violations;
+        violations.iter().any(|one| one.invariant == Invariant::TimelinesAreWithTheirProject)
+    };
+    assert!(seeds.any(stays_behind));
 }
 
 #[test]

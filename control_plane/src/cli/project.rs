@@ -1,12 +1,14 @@
 //! `varve project`
 
 use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
 
 use catalog::project::Limits;
 use catalog::{DEFAULT_PROJECT, MAIN};
 use clap::{Args, Subcommand};
 use control::endpoints::clients::ClientRules;
 use control::endpoints::options::SizeRules;
+use control::project_moves::MoveProject;
 use control::projects::{ChangeProject, NewProject, ProjectInfo, ProjectState};
 use control::usage::Usage;
 use indicatif::BinaryBytes;
@@ -68,6 +70,16 @@ pub enum Project {
     /// Show or set the SQL that runs on each new branch before anybody can connect, to mask
     /// personal data.
     Script(Script),
+    /// Move a project to a pageserver that it has to itself, or to one that it shares.
+    ///
+    /// Its endpoints go on running. Queries that need the pageserver wait for a moment.
+    Move {
+        /// The project.
+        name: String,
+        /// The pageserver to share, such as pageserver-2 [default: a new one, for it alone]
+        #[arg(long, value_name = "PAGESERVER")]
+        to: Option<String>,
+    },
     /// Close a project, and delete its data after 7 days.
     Delete {
         /// The project.
@@ -218,6 +230,7 @@ impl Project {
                 create(&session, &new)?
             }
             Project::Set { name, settings, now } => set(&session, &name, settings, now, options)?,
+            Project::Move { name, to } => move_to(&session, &name, to)?,
             Project::Delete { name, now } => delete(&session, &name, now, options)?,
             Project::Recover { name } => {
                 let path = format!("{}/recover", project_path(&name)?);
@@ -234,6 +247,34 @@ impl Project {
         project.warnings.iter().for_each(warn);
         if options.json { print_json(&project) } else { print(text) }
     }
+}
+
+/// Begins a move, and waits for its end. The move goes on without this command.
+fn move_to(
+    session: &Session,
+    name: &str,
+    pageserver: Option<String>,
+) -> anyhow::Result<(ProjectInfo, String)> {
+    const POLL_INTERVAL: Duration = Duration::from_millis(100);
+    const SILENCE_MAX: Duration = Duration::from_secs(10);
+
+    let path = project_path(name)?;
+    let mut project: ProjectInfo =
+        session.wait(session.api.post(&format!("{path}/move"), &MoveProject { pageserver }))?;
+    let mut silent_since = Some(Instant::now());
+    while let Some(next) = &project.moving_to {
+        if silent_since.take_if(|since| since.elapsed() >= SILENCE_MAX).is_some() {
+            warn(format_args!(
+                "'{name}' is still moving to {next}, also after Ctrl-C: 'varve status' shows what \
+                 that waits for"
+            ));
+        }
+        std::thread::sleep(POLL_INTERVAL);
+        project = session.wait(session.api.get(&path, &[]))?;
+    }
+    let how = if project.alone { "has to itself" } else { "may share with others" };
+    let text = format!("Project '{name}' is on {}, which it {how}.", project.pageserver);
+    Ok((project, text))
 }
 
 fn create(session: &Session, new: &NewProject) -> anyhow::Result<(ProjectInfo, String)> {

@@ -83,6 +83,11 @@ impl Claims {
         if self.scope == Scope::Admin { Ok(()) } else { Err(self.not_covered("management")) }
     }
 
+    /// Whether the holder may read what storage has of any timeline.
+    pub fn require_storage(&self) -> Result<(), AuthError> {
+        if self.scope == Scope::Storage { Ok(()) } else { Err(self.not_covered("layers")) }
+    }
+
     /// Whether the holder may wake endpoints, and ask them how their roles log in.
     pub fn require_proxy(&self) -> Result<(), AuthError> {
         if self.scope == Scope::Proxy { Ok(()) } else { self.require_admin() }

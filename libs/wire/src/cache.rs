@@ -8,7 +8,7 @@ use std::io;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
-use types::DiskSpace;
+use types::{DiskSpace, NodeId};
 use utoipa::ToSchema;
 
 /// Body of `PUT /v1/cache`.
@@ -17,6 +17,27 @@ use utoipa::ToSchema;
 pub struct CacheShare {
     /// The most that the cache may take.
     pub bytes: u64,
+}
+
+/// Body of a pageserver's `PUT /v1/peers`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
+pub struct PeerList {
+    /// The budget of its own node. Layers are shared only if those in use exceed that.
+    pub budget_bytes: u64,
+    /// The nodes that hold parts of them, with its own.
+    pub peers: Vec<Peer>,
+}
+
+/// A node that holds parts of layers.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct Peer {
+    /// Its number.
+    #[schema(value_type = u32)]
+    pub node_id: NodeId,
+    /// The socket that leads there.
+    pub address: String,
+    /// Its budget, which its share of the parts follows.
+    pub budget_bytes: u64,
 }
 
 /// The cache of one process. Its counts begin with the process.

@@ -82,9 +82,11 @@ impl Side {
 }
 
 /// For a role: connects to the role at the socket file `usual`, or to the one that a node leads to
-/// from there.
+/// from there. The file may be a link to another in the cluster's private folder.
 pub(crate) async fn connect(usual: &Path) -> io::Result<Socket> {
-    let mut node = match Side::Route.reach(usual).await? {
+    let target = std::fs::read_link(usual).ok();
+    let linked = target.and_then(|target| Some(usual.with_file_name(target.file_name()?)));
+    let mut node = match Side::Route.reach(linked.as_deref().unwrap_or(usual)).await? {
         Reached::Direct(node) => node,
         Reached::Plain(stream) => return Ok(Transport::Unix(stream).into()),
     };

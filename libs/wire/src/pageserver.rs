@@ -18,6 +18,9 @@ pub struct Status {
     /// The pageserver's configured number.
     #[schema(value_type = u32)]
     pub node_id: NodeId,
+    /// For how long it has run in all. Its timelines' history grows old by that.
+    #[serde(default)]
+    pub age_seconds: Option<u64>,
     /// The timelines that are awake or being woken. One that sleeps has all its WAL in the object
     /// store, as pages.
     pub timelines: Vec<TimelineStatus>,
@@ -177,7 +180,23 @@ pub struct AtLsn {
     pub lsn: Lsn,
 }
 
-/// Body and answer of `POST /v1/deleted_timelines`.
+/// Body of `POST /v1/hand_over`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct HandOver {
+    /// The timelines of one project.
+    #[schema(value_type = Vec<String>)]
+    pub timeline_ids: Vec<TimelineId>,
+    /// The number of the pageserver that gets them.
+    #[schema(value_type = u32)]
+    pub to: types::PageserverId,
+    /// The age in that one's status.
+    pub its_age_seconds: u64,
+    /// Each move of a project has a higher number, so that a request which comes late is refused.
+    pub number: u64,
+}
+
+/// Some timelines, as a body or an answer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct TimelineIds {
     /// The timelines.

@@ -420,7 +420,7 @@ problem_codes! {
             "an endpoint or the pageserver has to move, and cannot",
             "start or resume a node with that role; check the object store";
         MoveFailed = "move-failed":
-            "an endpoint or the pageserver has to move, and cannot",
+            "an endpoint, a pageserver or a project has to move, and cannot",
             "start or resume a node with that role; check the object store";
         QuorumUnfinished = "quorum-unfinished":
             "a safekeeper cannot be admitted or dropped yet",

@@ -133,6 +133,10 @@ impl Sockets {
         let Some(dir) = &self.dir else { return Ok(()) };
         for entry in std::fs::read_dir(dir)? {
             let file = entry?.path();
+            if file.is_symlink() {
+                // It leads to the next listener too.
+                continue;
+            }
             // A real connection would make a node call another host. A listener refuses a socket of
             // the wrong type with another error, and never hears of it.
             let probed = UnixDatagram::unbound()?.connect(ShortPath::to(&file)?.path());

@@ -236,9 +236,20 @@ impl Layer {
         };
 
         let key = &self.object.key;
-        let part = read.and_then(|bytes| {
+        let check = |bytes: Bytes| {
             decode(&bytes).map_err(|damage| StorageError::Corrupt(format!("{key}: {damage}")))
-        });
+        };
+        let mut part = read.and_then(check);
+        if matches!(part, Err(StorageError::Corrupt(_)))
+            && self.object.is_sent_by_peers.load(Relaxed)
+        {
+            // The damage may be another node's (hazard H-S30).
+            if !self.object.avoids_peers.swap(true, Relaxed) {
+                tracing::warn!(key, "a node may have sent damaged bytes: using the object store");
+            }
+            let read = bucket.get_range(key, range.clone()).await;
+            part = read.map_err(StorageError::from).and_then(check);
+        }
         self.note_outcome(range.start, span, part.as_ref().err());
         part.map(Some)
     }

@@ -42,6 +42,7 @@ mod memory;
 mod timeline;
 
 pub mod mirror;
+mod peer_cache;
 mod scrub;
 mod upload;
 mod write;
@@ -58,7 +59,10 @@ pub use error::{StorageError, is_damage};
 pub use manifest::Origin;
 pub use materialize::{Materialize, Meaning};
 pub use outage_copies::OutageCopies;
+pub use parts::holders::Holders;
+pub use parts::peers::{Announcement, PartRequest, Peers};
 pub use parts::reader::Reader;
+pub use peer_cache::{PeerCache, PeerCacheStats};
 pub use scrub::{Inventory, Scrubber, StoredLayer};
 pub use share::Share;
 pub use storage::Storage;

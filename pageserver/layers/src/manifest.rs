@@ -70,7 +70,8 @@ pub enum Overlap {
 /// The few values that every manifest repeats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Head {
-    /// The only pageserver that may open the timeline (hazard H-V7). Never changes.
+    /// The only pageserver that may open the timeline (hazard H-V7). It changes only with a
+    /// manifest that begins an epoch.
     #[serde(default, skip_serializing_if = "PageserverId::is_first")]
     pub pageserver: PageserverId,
     /// Where the timeline began. Never changes.

@@ -4,6 +4,8 @@
 pub mod disk;
 pub mod extents;
 pub mod fetcher;
+pub mod holders;
 pub mod object;
+pub mod peers;
 pub mod reader;
 pub mod requests;

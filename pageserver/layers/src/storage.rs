@@ -2,11 +2,12 @@
 
 mod budget;
 mod delete;
+mod hand_over;
 pub mod local_copies;
 mod restore;
 mod sleep;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -49,6 +50,8 @@ pub struct Storage {
     timelines: Mutex<BTreeMap<TimelineId, Slot>>,
     /// The timelines that this process has put to sleep.
     sleepers: Mutex<BTreeMap<TimelineId, Sleeper>>,
+    /// The timelines that are being handed over, and must not be opened again.
+    leaving: Mutex<BTreeSet<TimelineId>>,
     /// Read-locked while a timeline is opened, created or deleted, so that none is put to sleep
     /// meanwhile. The write lock is only ever tried, never awaited.
     opening: RwLock<()>,
@@ -79,6 +82,7 @@ impl Storage {
             context,
             timelines: Mutex::default(),
             sleepers: Mutex::default(),
+            leaving: Mutex::default(),
             opening: RwLock::default(),
         });
         tokio::spawn(tick(Arc::downgrade(&storage)));
@@ -265,15 +269,16 @@ impl Storage {
         mut descendants: Vec<TimelineId>,
     ) -> BoxFuture<'_, Result<Arc<Timeline>, StorageError>> {
         async move {
+            self.check_not_leaving(id)?;
             descendants.push(id);
             for _ in 0..ATTACH_TRIES {
                 let kept = self.kept_manifest(id).await;
                 let is_kept = kept.is_some();
                 let newest = if is_kept { kept } else { self.newest_manifest(id).await? };
-                newest.iter().try_for_each(|newest| self.check_pageserver(id, newest))?;
                 let newest = newest
                     .filter(|manifest| !manifest.content.head.deleted)
                     .ok_or(StorageError::NotFound(id))?;
+                self.check_pageserver(id, &newest)?;
                 let is_ours = self.is_still_ours(id, &newest.stamp)?;
 
                 let open = |other| self.open_ancestor(other, &descendants);

@@ -31,6 +31,7 @@ pub fn start(timelines: &Arc<Timelines>) {
     context.spawn(watch(timelines.clone()));
     context.spawn(save_age(context.clone()));
     context.spawn(watch_disk(context.clone()));
+    context.spawn(context.peers.clone().keep_announcing(context.storage.clone()));
     if context.id.is_first() && !context.agenda.was_complete {
         context.spawn(complete_agenda(context.clone()));
     }

@@ -3,6 +3,7 @@
 //! Doc comments of handlers, parameters and answers appear in `docs/openapi/pageserver.json`.
 
 mod backup;
+mod moves;
 
 use std::sync::Arc;
 
@@ -16,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use types::{BlockNumber, FileTag, Lsn, TimelineId};
 use utoipa::{IntoParams, OpenApi, ToSchema};
 use wire::auth::Verifier;
-use wire::cache::{CacheShare, CacheStatus};
+use wire::cache::{CacheShare, CacheStatus, PeerList};
 use wire::http::{
     Admin, ApiError, Authenticated, Conventions, ErrorBody, ErrorCode, Json, Path, Query,
     common_routes, to_the_end, with_errors,
@@ -103,6 +104,7 @@ pub struct FileEntry {
     paths(
         status,
         put_cache,
+        put_peers,
         flush,
         get_scrub,
         begin_scrub,
@@ -110,6 +112,8 @@ pub struct FileEntry {
         put_timeline,
         delete_timeline,
         deleted_timelines,
+        moves::hand_over,
+        moves::take_over,
         import,
         backup::begin_backup,
         backup::add_files,
@@ -140,9 +144,12 @@ pub fn router(timelines: Arc<Timelines>) -> Router {
     let routes = common_routes(openapi, metrics)
         .route("/v1/status", get(status))
         .route("/v1/cache", put(put_cache))
+        .route("/v1/peers", put(put_peers))
         .route("/v1/flush", post(flush))
         .route("/v1/scrub", get(get_scrub).merge(post(begin_scrub)))
         .route("/v1/deleted_timelines", post(deleted_timelines))
+        .route("/v1/hand_over", post(moves::hand_over))
+        .route("/v1/take_over", post(moves::take_over))
         .route(
             "/v1/timelines/{id}",
             get(get_timeline).merge(put(put_timeline)).merge(delete(delete_timeline)),
@@ -198,6 +205,19 @@ async fn put_cache(
 ) -> Json<CacheStatus> {
     timelines.context.cache.set_share(share.bytes);
     Json(timelines.context.cache.status())
+}
+
+/// Names the nodes that hold parts of layers which are too large for one host. The pageserver's
+/// node does so each second.
+#[utoipa::path(put, path = "/v1/peers", request_body = PeerList,
+    responses((status = 200, body = PeerList), (status = 401, body = ErrorBody)))]
+async fn put_peers(
+    _: Admin,
+    State(AppState(timelines)): State<AppState>,
+    Json(list): Json<PeerList>,
+) -> Json<PeerList> {
+    timelines.context.peers.set_list(list.clone());
+    Json(list)
 }
 
 /// Uploads all that was ingested so far, and returns when the object store has it. The pageserver's

@@ -24,6 +24,8 @@ use types::Lsn;
 const MARKS: u64 = 200;
 /// A sleeping timeline is woken at most this often in one retention period.
 const WAKINGS: u64 = 10;
+/// The age of the pageserver that takes a timeline over may have been read this long before.
+const HAND_OVER_SECONDS: u64 = 60;
 
 /// At `age` the object store had everything up to `lsn`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,6 +60,9 @@ pub struct Retention {
     /// WAL from the segment of this LSN on is needed by replication slots that only the primary has
     /// files of; zero if there are none.
     pub slots_lsn: Lsn,
+    /// The number of the move that has brought it to the pageserver by whose age the marks go.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    moved_with: Option<u64>,
 }
 
 impl Retention {
@@ -83,6 +88,20 @@ impl Retention {
 
         self.seconds = seconds;
         self.catalog_version = catalog_version;
+        Ok(())
+    }
+
+    /// Turns the marks from the age `own` into the age `next` of another pageserver. They only get
+    /// younger by that. Fails with the number of a move that is not older than this `number`.
+    pub fn hand_over(&mut self, number: u64, own: u64, next: u64) -> Result<(), u64> {
+        if let Some(newer) = self.moved_with.filter(|last| *last >= number) {
+            return Err(newer);
+        }
+        self.moved_with = Some(number);
+        for mark in &mut self.marks {
+            let elapsed = own.saturating_sub(mark.age).saturating_sub(HAND_OVER_SECONDS);
+            mark.age = next.saturating_sub(elapsed);
+        }
         Ok(())
     }
 
@@ -289,6 +308,18 @@ mod tests {
                 );
                 prop_assert!(retention.marks.len() as u64 <= MARKS + 2);
             }
+        }
+    }
+
+    #[test]
+    fn another_pageserver_keeps_history_at_least_as_long_and_an_old_move_is_refused() {
+        let birth = Mark { age: 5000, lsn: Lsn(8), time: Timestamp::UNIX_EPOCH };
+        for (next, left) in [(1_000_000, 2061), (10, 2991)] {
+            let mut retention = Retention::of_branch(None, birth);
+            assert_eq!(retention.next_due(6000, 3000), Some(6000 + 2001));
+            assert_eq!(retention.hand_over(7, 6000, next), Ok(()));
+            assert_eq!(retention.next_due(next, 3000), Some(next + left));
+            assert_eq!(retention.hand_over(5, next, 0), Err(7));
         }
     }
 }

@@ -64,10 +64,13 @@ impl Cache {
     /// Its figures for Prometheus.
     pub fn metrics(&self) -> String {
         const PREFIX: &str = "varve_pageserver";
-        let CopyStats { fetched_bytes, repeats, .. } = self.storage.copy_stats();
+        let CopyStats { fetched_bytes, repeats, peer_hits, peer_misses, .. } =
+            self.storage.copy_stats();
         let own = [
             ("fetched_bytes_total", "Bytes of layers that were fetched", fetched_bytes),
             ("repeated_requests_total", "Slow requests that were sent again", repeats),
+            ("peer_hits_total", "Requests that nodes have answered for the store", peer_hits),
+            ("peer_misses_total", "Requests that they have not", peer_misses),
         ];
         self.status().metrics(PREFIX) + &render_metrics(PREFIX, &own)
     }

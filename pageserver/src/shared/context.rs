@@ -28,6 +28,7 @@ use crate::shared::kept_files::KeptFiles;
 use crate::shared::metrics::Metrics;
 use crate::shared::page_builder::PageMaterializer;
 use crate::shared::page_cache::PageCache;
+use crate::shared::peers::Peers;
 use crate::shared::safekeepers::Safekeepers;
 use crate::shared::scratch::Scratch;
 use crate::shared::scrub_state::ScrubState;
@@ -52,6 +53,8 @@ pub struct Context {
     pub storage: Arc<Storage>,
     /// Its copies on the local disk.
     pub cache: Cache,
+    /// The nodes that hold parts of its largest layers.
+    pub peers: Arc<Peers>,
     /// The archived WAL of all timelines.
     pub archive: Archive,
     /// For how long the cluster has run.
@@ -121,6 +124,7 @@ impl Context {
                 .with_keys_file(config.auth_keys_file),
             cache: Cache::new(storage.clone(), config.data_dir),
             storage,
+            peers: Peers::new(config.token_file.clone(), sockets.clone()),
             archive: Archive::new(bucket.clone(), config.tenant_id),
             age,
             agenda,

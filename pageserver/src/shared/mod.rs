@@ -8,6 +8,7 @@ pub mod kept_files;
 pub mod metrics;
 pub mod page_builder;
 pub mod page_cache;
+pub mod peers;
 pub mod safekeepers;
 pub mod scratch;
 pub mod scrub_state;

@@ -96,6 +96,22 @@ impl Attributes {
     }
 }
 
+/// The `attributes` of a manifest after a `change` of their retention.
+pub fn change_retention_in(
+    attributes: &serde_json::Value,
+    change: impl FnOnce(&mut Retention) -> Result<(), layers::StorageError>,
+) -> Result<serde_json::Value, layers::StorageError> {
+    let damaged =
+        |why: String| layers::StorageError::Corrupt(format!("a timeline's attributes: {why}"));
+    let mut all =
+        attributes.as_object().cloned().ok_or_else(|| damaged("they are missing".into()))?;
+    let retention = all.remove(RETENTION).map(serde_json::from_value).transpose();
+    let mut retention = retention.map_err(|error| damaged(error.to_string()))?.unwrap_or_default();
+    change(&mut retention)?;
+    all.insert(RETENTION.into(), serde_json::json!(retention));
+    Ok(all.into())
+}
+
 /// Why ingest has stopped for good, with a text for people. The timeline's status shows it as
 /// `wire::pageserver::State`.
 #[derive(Clone, Debug, PartialEq, Eq)]

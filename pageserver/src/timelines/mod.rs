@@ -297,6 +297,7 @@ impl Timelines {
 
         Status {
             node_id: self.context.node_id,
+            age_seconds: Some(self.context.age.seconds()),
             timelines: timelines.into_values().collect(),
             problems: self.context.problems.list(),
         }

@@ -24,6 +24,7 @@ mod hosts;
 mod imports;
 mod interrupted_imports;
 mod joining;
+mod large_projects;
 mod local_disk;
 mod long_imports;
 mod majors;

@@ -75,6 +75,7 @@ type Answer<T> = Result<Json<T>, ApiError>;
         projects::change_project,
         projects::delete_project,
         projects::recover_project,
+        projects::move_project,
         projects::make_storage,
         imports::begin_import,
         imports::get_import,

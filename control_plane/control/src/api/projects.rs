@@ -10,6 +10,7 @@ use super::scope::{InProject, Page};
 use super::{Answer, Shared, to_the_end};
 use crate::branches::first_data;
 use crate::postgres::reload;
+use crate::project_moves::{self, MoveProject};
 use crate::projects::{self, ChangeProject, NewProject, ProjectInfo};
 
 /// How a project is deleted.
@@ -121,6 +122,27 @@ pub async fn recover_project(
     Path(name): Path<String>,
 ) -> Answer<ProjectInfo> {
     to_the_end(async move { projects::recover(&state, &name).await }).await.map(Json)
+}
+
+/// Begins to move a project to another pageserver. Its endpoints go on running. The project has
+/// `moving_to` until the move has ended.
+#[utoipa::path(
+    post,
+    path = "/v1/projects/{project}/move",
+    request_body = MoveProject,
+    responses((status = 200, body = ProjectInfo), (status = 409, body = ErrorBody))
+)]
+pub async fn move_project(
+    _: Admin,
+    State(state): Shared,
+    Path(name): Path<String>,
+    Json(wanted): Json<MoveProject>,
+) -> Answer<ProjectInfo> {
+    let begin = async move {
+        project_moves::begin(&state, &name, wanted).await?;
+        projects::describe(&state, &*state.catalog.get().await?, &name)
+    };
+    to_the_end(begin).await.map(Json)
 }
 
 /// Makes the storage of a project ahead of its first use, on the node that answers. That node needs

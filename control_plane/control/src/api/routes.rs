@@ -117,6 +117,7 @@ fn of_named_project() -> Vec<Route> {
         put    ""               Project Body    projects::change_project;
         delete ""               Cluster Body    projects::delete_project;
         post   "/recover"       Cluster Body    projects::recover_project;
+        post   "/move"          Cluster Body    projects::move_project;
         post   "/storage"       Cluster Nothing projects::make_storage;
         get    "/import"        Project Nothing imports::get_import;
         post   "/promote"       Cluster Body    imports::promote;

@@ -1,11 +1,13 @@
 //! Asks the storage roles what the planner has to know about them. They answer from memory, so this
 //! costs no request to the object store.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::time::Duration;
 
 use catalog::branch::Stage;
+use catalog::project::Project;
 use catalog::roles::Role;
 use node::shared::state::SharedState;
 use planner::observed::storage::StorageReport;
@@ -20,7 +22,7 @@ use crate::usage;
 /// afterwards.
 const FIRST_DISKS_INTERVAL: Duration = Duration::from_millis(250);
 const DISKS_INTERVAL: Duration = Duration::from_secs(1);
-/// Between two searches for what deleted timelines have left.
+/// Between two searches for what deleted timelines have left, or for large projects.
 const GARBAGE_INTERVAL: Duration = Duration::from_secs(5);
 /// Between two checks of all timelines on all roles.
 const TIMELINES_INTERVAL: Duration = Duration::from_secs(10);
@@ -33,6 +35,7 @@ pub async fn run(state: &SharedState) {
     tokio::join!(
         watch_disks(state),
         watch_garbage(state),
+        watch_sizes(state),
         watch_timelines(state),
         usage::run(state)
     );
@@ -91,6 +94,30 @@ async fn note_garbage(state: &SharedState) -> Result<(), Infallible> {
     let mut storage = state.node.storage.lock();
     storage.dropped_parents = dropped;
     storage.has_old_tombstones = has_old_tombstones;
+    Ok(())
+}
+
+async fn watch_sizes(state: &SharedState) {
+    let mut job = state.jobs.add("look for large projects", GARBAGE_INTERVAL);
+    loop {
+        job.round(async { note_large_projects(state) }).await;
+    }
+}
+
+fn note_large_projects(state: &SharedState) -> anyhow::Result<()> {
+    let Some(catalog) = state.node.view().catalog.clone() else { return Ok(()) };
+    let budget = state.cluster.budget()?.0;
+    let sizes = state.meter.lock().as_ref().map(|meter| {
+        let all = meter.totals().iter().map(|(number, totals)| (*number, totals.stored_bytes));
+        BTreeMap::from_iter(all.filter(|(number, bytes)| *number > 0 && *bytes > budget))
+    });
+    let mut large = Vec::new();
+    if let Some(sizes) = sizes.filter(|sizes| !sizes.is_empty()) {
+        let with_size = |own: &Project| Some((Reverse(*sizes.get(&own.number)?), own.name.clone()));
+        large.extend(catalog.projects.all().filter_map(with_size));
+    }
+    large.sort_unstable();
+    state.node.storage.lock().large_projects = large.into_iter().map(|(_, name)| name).collect();
     Ok(())
 }
 

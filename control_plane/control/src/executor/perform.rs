@@ -10,7 +10,7 @@ use wire::problems::ProblemCode;
 use crate::branches::{branch_reconciler, expiry, fence, garbage, retention_reconciler};
 use crate::safekeepers::{copies, handover, membership};
 use crate::startup::{bootstrap, up};
-use crate::{endpoints, refresh};
+use crate::{endpoints, project_moves, refresh};
 
 /// Makes those of `changes` that still fit the newest catalog, in one put.
 pub async fn change_catalog(
@@ -76,6 +76,9 @@ pub async fn work(state: &SharedState, work: StorageWork) -> Result<(), ApiError
         }
         StorageWork::Expire(id) => expiry::delete(state, id).await,
         StorageWork::DeleteCopy(name) => refresh::delete_copy(state, &name).await,
+        StorageWork::MoveProject(name, moving) => {
+            project_moves::carry_out(state, &name, moving).await
+        }
         StorageWork::SetRetention => {
             let _changing = state.locks.retention.lock().await;
             retention_reconciler::reconcile_and_report(state).await
@@ -109,7 +112,9 @@ pub fn problem_code(action: &Action) -> ProblemCode {
         Action::Catalog(CatalogChange::BeginRefresh(..)) => ProblemCode::RefreshFailed,
         Action::Catalog(_)
         | Action::Roster(_)
-        | Action::Storage(Work::Fence(_) | Work::WriteCheckpoint(_)) => ProblemCode::MoveFailed,
+        | Action::Storage(Work::Fence(_) | Work::WriteCheckpoint(_) | Work::MoveProject(..)) => {
+            ProblemCode::MoveFailed
+        }
         Action::Storage(Work::Branch(_, Step::Complete | Step::Recover)) => {
             ProblemCode::BranchIncomplete
         }

@@ -218,6 +218,7 @@ impl Cluster {
             postgres_user,
             hydrate: new.hydrate.clone().unwrap_or_else(|| "auto".into()),
             cache_mib: None,
+            peer_cache: None,
             max_endpoints: None,
             api,
             node: None,

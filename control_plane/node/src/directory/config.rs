@@ -45,6 +45,8 @@ pub struct NodeConfig {
     pub hydrate: Option<String>,
     /// The local disk that all caches of this node share; a quarter of the disk if absent.
     pub cache_mib: Option<NonZeroU32>,
+    /// `false` keeps this node out of the cache that all hosts share.
+    pub peer_cache: Option<bool>,
     /// The most endpoints that run on this node; one for each 64 MiB of memory if absent.
     pub max_endpoints: Option<NonZeroU32>,
     /// Decrypts the first superuser's password, so that commands can print it. `varve init` prints

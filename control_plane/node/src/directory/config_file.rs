@@ -20,12 +20,13 @@ use crate::directory::private_files::{sync_dir, write_private};
 /// Where the keys for every compute are.
 const COMPUTE: [&str; 2] = ["configuration", "compute"];
 /// Keys of the top level that people add by hand, and that no section has.
-const ADDED_KEYS: [&str; 8] = [
+const ADDED_KEYS: [&str; 9] = [
     "cache_mib",
     "further_postgres_dirs",
     "load_balancers",
     "max_endpoints",
     "monitoring_address",
+    "peer_cache",
     "public_host",
     "tls_cert_file",
     "tls_key_file",

@@ -79,6 +79,9 @@ pub struct Settings {
     /// The local disk that all caches of this node share; a quarter of the disk if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cache_mib: Option<NonZeroU32>,
+    /// `false` keeps this node out of the cache that all hosts share.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub peer_cache: Option<bool>,
     /// The most endpoints that run on this node; one for each 64 MiB of memory if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_endpoints: Option<NonZeroU32>,

@@ -383,6 +383,7 @@ fn prepare_dir(
         postgres_user,
         hydrate,
         cache_mib: config.cache_mib,
+        peer_cache: config.peer_cache,
         max_endpoints: config.max_endpoints,
         api: node.loopback.route_to_api(),
         node: Some(config.name.clone()),

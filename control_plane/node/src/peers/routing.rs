@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use catalog::MAIN;
 use catalog::addresses::{
-    API, POSTGRES_PORT, api_service, http_service, pg_service, port_service, proxy_service,
-    socket_service, with_port,
+    API, PEER_CACHE, POSTGRES_PORT, api_service, http_service, peer_cache_service, pg_service,
+    port_service, proxy_service, route_to_peer_cache, socket_service, with_port,
 };
 use catalog::feature_level::FeatureLevel;
 use catalog::placement::SeenEndpoint;
@@ -86,6 +86,7 @@ fn routes(state: &SharedState, view: &View) -> Routes {
     for node in &view.roster.nodes {
         add(api_service(node.node_id), node.node_id, 0, Some(listener(&state.own_api())));
         add(proxy_service(node.node_id), node.node_id, 0, Some(listener(PROXY_INNER)));
+        add(peer_cache_service(node.node_id), node.node_id, 0, Some(listener(PEER_CACHE)));
     }
 
     let serving = state.node.serving.lock();
@@ -220,6 +221,15 @@ fn wanted_role_ports(state: &SharedState, view: &View) -> BTreeSet<Port> {
         let id = other.node_id;
         ports.insert(inner_port(node, api_service(id)));
         ports.insert(role_port(&route_to(id), proxy_service(id), Duration::ZERO));
+    }
+    if view.own().peer_cache_bytes.is_some() {
+        for id in view.roster.nodes.iter().map(|node| node.node_id) {
+            ports.insert(role_port(
+                &route_to_peer_cache(id),
+                peer_cache_service(id),
+                Duration::ZERO,
+            ));
+        }
     }
     for (_, id) in other_safekeepers(view) {
         let id = safekeeper_id(id);

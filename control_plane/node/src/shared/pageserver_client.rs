@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, timeout};
 use types::{Lsn, PageserverId, TimelineId};
 use wire::http::{ApiError, ErrorCode};
 use wire::pageserver::{
-    self, Applied, AtLsn, History, Imported, LayerMap, SetHistory, Space, TimelineIds,
+    self, Applied, AtLsn, HandOver, History, Imported, LayerMap, SetHistory, Space, TimelineIds,
 };
 use wire::problems::Problem;
 use wire::scrub::Scrub;
@@ -117,6 +117,27 @@ impl PageserverClient {
             }
             outcome => outcome.map(drop).map_err(|error| self.failed(error)),
         }
+    }
+
+    /// For how long it has run in all.
+    pub async fn age_seconds(&self) -> Result<u64, ApiError> {
+        let status: pageserver::Status =
+            self.api.get_quickly("/v1/status").await.map_err(|error| self.failed(error))?;
+        status.age_seconds.ok_or_else(|| {
+            let message =
+                format!("{} is of an earlier version: restart it", pageserver_id(self.id));
+            ApiError::conflict(ErrorCode::NodeOutdated, message)
+        })
+    }
+
+    /// Gives a project's timelines to another pageserver, and returns those that exist.
+    pub async fn hand_over(&self, request: &HandOver) -> Result<TimelineIds, ApiError> {
+        self.api.post("/v1/hand_over", request).await.map_err(|error| self.failed(error))
+    }
+
+    /// Takes timelines that another pageserver has handed over.
+    pub async fn take_over(&self, timelines: TimelineIds) -> Result<TimelineIds, ApiError> {
+        self.api.post("/v1/take_over", &timelines).await.map_err(|error| self.failed(error))
     }
 
     /// The newest scrub.

@@ -1,6 +1,6 @@
 //! The state that all operations of the control plane share. It depends on none of them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -60,6 +60,8 @@ pub struct SharedState {
     pub meter: Mutex<Option<Meter>>,
     /// The caches on this machine's disk, as of the last second.
     pub caches: Mutex<Vec<wire::cache::ProcessCache>>,
+    /// The numbers of the projects that have links to their pageserver on this machine.
+    pub linked_projects: Mutex<BTreeSet<u32>>,
     /// What each follower or importing command has last told this node, and when.
     pub followers: Mutex<BTreeMap<TimelineId, (Progress, Instant)>>,
     /// Asks the source of each project where its WAL ends. The error is a reason for people.
@@ -94,6 +96,7 @@ impl SharedState {
             troubled_timelines: Mutex::default(),
             meter: Mutex::default(),
             caches: Mutex::default(),
+            linked_projects: Mutex::default(),
             followers: Mutex::default(),
             source_positions: SharedQuestions::default(),
             made_certificate: Mutex::default(),

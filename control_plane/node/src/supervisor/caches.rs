@@ -17,19 +17,18 @@ use futures::future::join_all;
 use planner::host::budget::{self, Usage};
 use planner::host::duties;
 use planner::observed::view::View;
-use wire::cache::{AgedBytes, CacheShare, CacheStatus, ProcessCache, disk_space};
+use wire::cache::{CacheShare, CacheStatus, ProcessCache, disk_space};
 
 use crate::directory::local_dirs;
 use crate::processes::ProcessRecord;
 use crate::processes::api_client::ApiClient;
 use crate::shared::blocking;
 use crate::shared::state::SharedState;
+use crate::supervisor::peer_cache;
 use crate::supervisor::successor::{self, AllCopies, Copies};
 
 /// The interval between rounds, and the time that a process has for its answer.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Copies for a pageserver that does not run here count as last used this many milliseconds ago.
-const AGE_OF_COPIES: u64 = 600_000;
 
 /// What a stopped endpoint has left.
 #[derive(Clone)]
@@ -52,7 +51,11 @@ struct Caches {
 /// Shares out the budget for as long as the node runs.
 pub async fn run(state: Arc<SharedState>) {
     let copies = Arc::default();
-    tokio::join!(keep_sharing(&state, &copies), successor::run(&state, &copies));
+    tokio::join!(
+        keep_sharing(&state, &copies),
+        successor::run(&state, &copies),
+        peer_cache::run(&state, &copies)
+    );
 }
 
 async fn keep_sharing(state: &Arc<SharedState>, copies: &Arc<AllCopies>) {
@@ -86,16 +89,10 @@ async fn round(
             |record: &ProcessRecord| caches.running.get(&record.id).cloned().unwrap_or_default();
         caches.running = records.iter().map(|record| (record.id.clone(), known(record))).collect();
         let for_others = copies.lock().clone().into_iter();
-        for (id, Copies { bytes, share, .. }) in
-            for_others.filter(|(_, copies)| copies.is_next || copies.bytes > 0)
+        for (id, Copies { status, share, .. }) in
+            for_others.filter(|(_, copies)| copies.is_wanted || copies.status.bytes > 0)
         {
-            let by_age = vec![AgedBytes { age_millis: AGE_OF_COPIES, bytes }];
-            let status = CacheStatus {
-                bytes,
-                limit_bytes: share.unwrap_or(0),
-                by_age,
-                ..CacheStatus::default()
-            };
+            let status = CacheStatus { limit_bytes: share.unwrap_or(0), ..status };
             caches.running.entry(id).or_insert(status);
         }
         let endpoints = local_dirs::of_endpoints(&shared.cluster)?;

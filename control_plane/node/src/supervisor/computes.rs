@@ -32,6 +32,7 @@ use crate::processes::background::log_tail;
 use crate::processes::{Process, ProcessRecord, Processes};
 use crate::shared::blocking;
 use crate::shared::state::SharedState;
+use crate::supervisor::pageserver_links;
 use crate::supervisor::process_start;
 
 /// Where the connection strings of a standalone node lead.
@@ -134,7 +135,10 @@ async fn spawn_compute(
     let standby = replica
         .filter(|replica| replica.running && branch.has_standby && kind == EndpointKind::Primary);
 
-    let pageserver = state.storage.route_to_pageserver(catalog.pageserver_of(branch));
+    let pageserver = match catalog.projects.get(branch.project()) {
+        Some(project) => pageserver_links::link(state, project)?,
+        None => state.storage.route_to_pageserver(catalog.pageserver_of(branch)),
+    };
     let config = compute_ctl::Config {
         endpoint_id: id.clone(),
         generation: branch.placement(kind).generation.unwrap_or(branch.generation),

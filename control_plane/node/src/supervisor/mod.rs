@@ -9,6 +9,8 @@ pub mod endpoint_files;
 mod hosted;
 pub mod hosting;
 pub mod pages;
+pub mod pageserver_links;
+mod peer_cache;
 pub mod probes;
 pub mod process_start;
 pub mod sleep;

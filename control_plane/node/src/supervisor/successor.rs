@@ -11,9 +11,11 @@ use catalog::roles::pageserver_id;
 use pageserver::mirror;
 use parking_lot::Mutex;
 use planner::decisions::placement::{Placer, Subject};
+use planner::host::budget::AGE_OF_COPIES;
 use planner::observed::view::View;
 use tokio::time::{Instant, timeout};
 use types::{PageserverId, TimelineId};
+use wire::cache::{AgedBytes, CacheStatus};
 
 use crate::shared::state::SharedState;
 use crate::supervisor::pages;
@@ -25,18 +27,19 @@ const UPDATE_INTERVAL: Duration = Duration::from_secs(30);
 /// A longer round would count as one that hangs.
 const ROUND_MAX: Duration = Duration::from_secs(300);
 
-/// The copies for a pageserver that runs elsewhere, as a part of this node's budget.
-#[derive(Clone, Copy, Debug, Default)]
+/// Copies of layers that the node itself keeps, as a part of its budget.
+#[derive(Clone, Debug, Default)]
 pub struct Copies {
     /// What they take.
-    pub bytes: u64,
+    pub status: CacheStatus,
     /// What they may take; `None` until the budget has counted them.
     pub share: Option<u64>,
-    /// Whether this node would get the pageserver. If not, its copies stay while there is room.
-    pub is_next: bool,
+    /// Whether more may come. If not, they stay while there is room.
+    pub is_wanted: bool,
 }
 
-/// The copies for each pageserver that does not run here, by the id of its process.
+/// The copies for each pageserver that does not run here, by the id of its process, and the
+/// node's part of the cache that all hosts share.
 pub type AllCopies = Mutex<BTreeMap<String, Copies>>;
 
 /// Keeps `copies` up to date for as long as the node runs.
@@ -81,7 +84,9 @@ async fn keep_copying(state: &SharedState, id: PageserverId, dir: &Path, copies:
         {
             let mut copies = copies.lock();
             let copies = copies.entry(name.clone()).or_default();
-            (copies.bytes, copies.is_next) = (bytes, wanted.is_some());
+            let by_age = vec![AgedBytes { age_millis: AGE_OF_COPIES, bytes }];
+            copies.status = CacheStatus { bytes, by_age, ..CacheStatus::default() };
+            copies.is_wanted = wanted.is_some();
         }
 
         let (Some((timelines, sleepers)), Some(share)) = (wanted, share) else {

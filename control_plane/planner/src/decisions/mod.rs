@@ -4,6 +4,7 @@ pub mod branches;
 pub mod moves;
 pub mod operations;
 pub mod placement;
+pub mod project_moves;
 pub mod quorum;
 pub mod refreshes;
 pub mod retention;
@@ -20,6 +21,7 @@ use crate::observed::view::View;
 /// `view` has the desired state and the nodes' reports, and `history` has observed that view.
 pub fn plan(view: &View, history: &History, storage: &StorageReport, now: Now) -> Plan {
     let mut plan = Plan::default();
+    project_moves::plan(view, storage, &mut plan);
     moves::plan(view, history, now, &mut plan);
     quorum::plan(view, history, storage, now, &mut plan);
     branches::plan(view, history, storage, &mut plan);

@@ -527,7 +527,10 @@ impl<'a> Placer<'a> {
         // next generation, and a first start needs it for its confirmation.
         let is_serving = endpoint.is_some_and(|endpoint| endpoint.boot_id.is_some());
         let is_fenced = endpoint.is_some_and(|endpoint| endpoint.fenced_by.is_some());
-        note(!is_serving && self.stays_behind(id, report), Objection::NoStore);
+        // Its node also needs it to learn that the project has another pageserver.
+        let project = view.catalog.as_ref().and_then(|own| own.projects.get(branch.project()));
+        let has_moved = project.is_some_and(|own| own.moved_at > Some(report.catalog_version));
+        note((!is_serving || has_moved) && self.stays_behind(id, report), Objection::NoStore);
         let is_in_script = endpoint.is_some_and(|endpoint| endpoint.script.is_some());
         let is_unprepared = branch.preparation.is_under_way() && !is_serving && !is_in_script;
         note(is_fenced && !report.reaches_store, Objection::NoStore);

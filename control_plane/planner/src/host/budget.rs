@@ -8,6 +8,11 @@
 /// The part of the budget that is left for growth is one in this many.
 const GROWTH_DIVISOR: u64 = 32;
 
+/// Copies that no query has asked for count as last used this many milliseconds ago.
+pub const AGE_OF_COPIES: u64 = 600_000;
+/// Stripes that are hardly read, or belong to sleepers, go before those.
+const AGE_OF_SPARE_STRIPES: u64 = 3_600_000;
+
 /// What one cache holds.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
@@ -17,6 +22,17 @@ pub struct Usage {
     pub by_age: Vec<(u64, u64)>,
     /// Whether it can grow.
     pub is_running: bool,
+}
+
+/// [`Usage::by_age`] of a node's stripes of shared layers. They take `bytes`, would take `wanted`
+/// if it had all of the timelines in use, and were last read in earnest `age` ago.
+///
+/// While they are read, they displace the pages of endpoints, since a part that is missing costs a
+/// hundred times as much as a page. That pays only if all of them fit, and leave room for pages.
+pub fn of_stripes(budget: u64, bytes: u64, wanted: u64, age: Option<u64>) -> [(u64, u64); 2] {
+    let least = if wanted <= budget / 4 * 3 { 0 } else { AGE_OF_COPIES };
+    let age = age.unwrap_or(u64::MAX).clamp(least, AGE_OF_SPARE_STRIPES);
+    [(age, wanted.min(budget)), (AGE_OF_SPARE_STRIPES + 1, bytes.saturating_sub(wanted))]
 }
 
 /// The most that each of `caches` may hold until the next round.

@@ -62,6 +62,9 @@ pub struct Report {
     pub disks: Option<Vec<Member>>,
     /// The most endpoints that it takes; absent if it has no limit.
     pub capacity: Option<usize>,
+    /// Its budget of local disk, if it holds parts of layers for the pageservers of all hosts.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub peer_cache_bytes: Option<u64>,
     /// The memory of its host or container, if that is known.
     pub memory_bytes: Option<u64>,
     /// The memory that the sizes of its endpoints add up to, without the sleepers.

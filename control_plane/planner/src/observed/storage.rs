@@ -27,6 +27,8 @@ pub struct StorageReport {
     pub dropped_parents: Vec<TimelineId>,
     /// Whether a safekeeper has tombstones that it should forget.
     pub has_old_tombstones: bool,
+    /// The projects that have stored more than the cache of this host takes, the largest first.
+    pub large_projects: Vec<String>,
 }
 
 /// How one timeline stands in a change of the quorum.

@@ -209,6 +209,13 @@ fn copy_name(id: TimelineId) -> String {
     format!("{id}.manifest")
 }
 
+/// Removes what [`ManifestSequence::copy_to`] has written.
+pub async fn remove_copy(copies: Option<&OutageCopies>, id: TimelineId) {
+    if let Some(copies) = copies {
+        copies.remove(&copy_name(id)).await;
+    }
+}
+
 /// Reads what [`ManifestSequence::copy_to`] has written. No manifest can be put after this one.
 pub async fn read_copy(copies: &OutageCopies, id: TimelineId) -> Option<Manifest> {
     Manifest::decode(None, &copies.get(&copy_name(id)).await?).ok()

@@ -177,6 +177,18 @@ impl PartCache {
         self.change(move |files| files.remove(&path)).await;
     }
 
+    /// Removes what is cached in these `ranges` of a layer.
+    pub async fn discard(self: &Arc<Self>, object: &Object, mut ranges: Vec<Range<u64>>) {
+        let file = object.file;
+        ranges.retain(|range| self.missing_bytes(object, range) < range.end - range.start);
+        if !ranges.is_empty() {
+            self.change(move |files| {
+                ranges.iter().try_for_each(|one| files.free(file, aligned(one)))
+            })
+            .await;
+        }
+    }
+
     /// Removes all files in a timeline's `dir` but those of `objects`. Takes over whole files of
     /// these, which earlier versions keep.
     pub async fn sweep(self: &Arc<Self>, dir: PathBuf, objects: Vec<Arc<Object>>) {

@@ -1,4 +1,5 @@
-//! Fetches parts of layers from the object store, and puts them into the cache.
+//! Fetches parts of layers from the nodes that hold them or else from the object store, and puts
+//! them into the cache.
 //!
 //! A query's range is requested at once. All others wait a moment for their neighbours, so that a
 //! scan makes few large requests. Each [`Priority`] has its own limit on requests, so none waits
@@ -22,6 +23,7 @@ use types::{HasCause as _, Message, Priority};
 use super::disk::PartCache;
 use super::extents::{FileId, Worth};
 use super::object::{Object, aligned};
+use super::peers::Sharing;
 use super::requests::{self, Delays, REQUEST_BYTES_MAX};
 use crate::StorageError;
 
@@ -94,6 +96,10 @@ pub struct Counters {
     pub fetched_bytes: AtomicU64,
     /// Slow requests that were sent a second time.
     pub repeats: AtomicU64,
+    /// Requests that other nodes have answered in place of the object store.
+    pub peer_hits: AtomicU64,
+    /// Requests for shared layers that they have not.
+    pub peer_misses: AtomicU64,
 }
 
 /// The way to the layers in one object store.
@@ -103,6 +109,8 @@ pub struct Fetcher {
     pub cache: Arc<PartCache>,
     /// For metrics.
     pub counters: Counters,
+    /// The layers that nodes hold stripes of.
+    pub sharing: Mutex<Option<Arc<Sharing>>>,
     wanted: Mutex<BTreeMap<FileId, Vec<Arc<Wanted>>>>,
     /// Those of `wanted` that wait for their neighbours.
     gathering: Mutex<Gathering>,
@@ -127,6 +135,7 @@ impl Fetcher {
             bucket,
             cache,
             counters: Counters::default(),
+            sharing: Mutex::default(),
             wanted: Mutex::default(),
             gathering: Mutex::default(),
             permits: [(); 3].map(|()| Semaphore::new(PERMITS as usize)),
@@ -261,13 +270,7 @@ impl Fetcher {
         let fetching = async {
             let weight = PERMITS.min(1 + ((range.end - range.start) >> 20) as u32);
             let permit = self.permits[need.priority as usize].acquire_many(weight).await;
-            self.silence.lock().get_or_insert(Silence { since: Instant::now(), failure: None });
-            let outcome = match need.priority {
-                Priority::Query => self.get_or_repeat(&object.key, &range).await,
-                _ => self.bucket.get_range(&object.key, range.clone()).await,
-            };
-            self.note_outcome(outcome.as_ref().err());
-            (permit, outcome.map_err(StorageError::from))
+            (permit, self.get(&object, &range, need.priority).await.map_err(StorageError::from))
         };
         let abandoned = async {
             sleep(STALE).await;
@@ -282,11 +285,8 @@ impl Fetcher {
                     let own = |bytes: Bytes| bytes.slice(at(range.start)..at(range.end));
                     answer.send_replace(Some(outcome.clone().map(own)));
                 }
-                if let Ok(bytes) = outcome {
-                    self.counters.fetched_bytes.fetch_add(bytes.len() as u64, Relaxed);
-                    if let Some(worth) = need.worth {
-                        self.cache.store(object.clone(), range.start, bytes, worth).await;
-                    }
+                if let (Ok(bytes), Some(worth)) = (outcome, need.worth) {
+                    self.cache.store(object.clone(), range.start, bytes, worth).await;
                 }
             }
             () = abandoned => {}
@@ -298,6 +298,61 @@ impl Fetcher {
         if of_layer.is_empty() {
             all.remove(&object.file);
         }
+    }
+
+    /// Asks the holders of a shared layer first. If they are as slow as the store, that is asked
+    /// too.
+    async fn get(
+        &self,
+        object: &Object,
+        range: &Range<u64>,
+        priority: Priority,
+    ) -> Result<Bytes, BucketError> {
+        let from_store = self.get_from_store(&object.key, range, priority);
+        let is_shared = |sharing: &Arc<Sharing>| {
+            sharing.layers.contains_key(&object.file) && !object.avoids_peers.load(Relaxed)
+        };
+        let Some(sharing) = self.sharing.lock().clone().filter(is_shared) else {
+            return from_store.await;
+        };
+
+        let mut from_peers = pin!(async {
+            let bytes = sharing.read(object.file, range.clone()).await;
+            object.is_sent_by_peers.fetch_or(bytes.is_some(), Relaxed);
+            let Counters { peer_hits, peer_misses, .. } = &self.counters;
+            if bytes.is_some() { peer_hits } else { peer_misses }.fetch_add(1, Relaxed);
+            bytes
+        });
+        let limit = self.delays.lock().usual() * if priority == Priority::Query { 1 } else { 10 };
+        match timeout(limit, &mut from_peers).await {
+            Ok(Some(bytes)) => Ok(bytes),
+            Ok(None) => from_store.await,
+            Err(_) => tokio::select! {
+                Some(bytes) = from_peers => {
+                    // A request that is given up early does not show that the store is silent.
+                    self.silence.lock().take_if(|silence| silence.since.elapsed() < STALE);
+                    Ok(bytes)
+                }
+                outcome = from_store => outcome,
+            },
+        }
+    }
+
+    async fn get_from_store(
+        &self,
+        key: &str,
+        range: &Range<u64>,
+        priority: Priority,
+    ) -> Result<Bytes, BucketError> {
+        self.silence.lock().get_or_insert(Silence { since: Instant::now(), failure: None });
+        let outcome = match priority {
+            Priority::Query => self.get_or_repeat(key, range).await,
+            _ => self.bucket.get_range(key, range.clone()).await,
+        };
+        self.note_outcome(outcome.as_ref().err());
+        let count =
+            |bytes: &Bytes| self.counters.fetched_bytes.fetch_add(bytes.len() as u64, Relaxed);
+        outcome.inspect(|bytes| _ = count(bytes))
     }
 
     /// Sends a slow request a second time, and takes the first good answer.

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicI32};
 
 use super::extents::FileId;
-use crate::layer_meta::LayerMeta;
+use crate::layer_meta::{LayerMeta, LayerName};
 
 /// File systems allocate space in multiples of this, so the cache holds nothing smaller.
 pub const UNIT: u64 = 4096;
@@ -25,19 +25,30 @@ pub struct Object {
     pub is_deleted: AtomicBool,
     /// Until then, by the cache's clock, the layer is not copied ahead: the store has lost it.
     pub postponed_until: AtomicI32,
+    /// Another node has sent some of its bytes.
+    pub is_sent_by_peers: AtomicBool,
+    /// Such bytes may have been damaged, so it now comes only from the object store.
+    pub avoids_peers: AtomicBool,
 }
 
 impl Object {
     /// A layer whose key begins with `prefix`, and whose local files are in `dir`.
     pub fn new(prefix: &str, dir: &Path, meta: &LayerMeta) -> Object {
-        let path = dir.join(format!("{}.parts", meta.name));
+        Object::named(prefix, dir, meta.name, meta.index_offset..meta.size)
+    }
+
+    /// The same for a layer of which only its name and the place of its `indexes` are known.
+    pub fn named(prefix: &str, dir: &Path, name: LayerName, indexes: Range<u64>) -> Object {
+        let path = dir.join(format!("{name}.parts"));
         Object {
-            key: format!("{prefix}{}", meta.name),
+            key: format!("{prefix}{name}"),
             file: file_id(&path),
             path,
-            indexes: meta.index_offset..meta.size,
+            indexes,
             is_deleted: AtomicBool::new(false),
             postponed_until: AtomicI32::new(0),
+            is_sent_by_peers: AtomicBool::new(false),
+            avoids_peers: AtomicBool::new(false),
         }
     }
 

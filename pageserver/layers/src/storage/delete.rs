@@ -68,8 +68,8 @@ impl Storage {
                 }
                 // Deleted since: then an earlier attempt of ours had removed the pin.
                 Err(StorageError::NotFound(_)) => {}
-                // If it is repaired, it finds the pin to be an orphan.
-                Err(StorageError::Corrupt(_)) => {}
+                // Once it is repaired, or at its new pageserver, it finds the pin to be an orphan.
+                Err(StorageError::Corrupt(_) | StorageError::Foreign { .. }) => {}
                 Err(error) => return Err(error),
             }
         }

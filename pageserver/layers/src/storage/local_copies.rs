@@ -9,14 +9,17 @@ use std::time::Duration;
 use futures::future::join_all;
 use futures::{FutureExt as _, StreamExt as _, stream};
 use tokio::time::{Instant, sleep};
-use types::{Backoff, Priority};
+use types::{Backoff, Priority, TimelineId};
 
 use super::Storage;
 use crate::StorageError;
 use crate::context::Context;
 use crate::layer::Layer;
+use crate::layer_meta::LayerMeta;
 use crate::parts::extents::{INDEX_SHARE_DIVISOR, Seconds, Worth};
+use crate::parts::holders::Holders;
 use crate::parts::object::{Object, UNIT};
+use crate::parts::peers::{Announcement, Peers, SharedLayer, Sharing};
 use crate::timeline::Timeline;
 
 /// The interval between checks for layers to copy.
@@ -55,6 +58,10 @@ pub struct CopyStats {
     pub fetched_bytes: u64,
     /// Slow requests that were sent a second time.
     pub repeats: u64,
+    /// Requests that other nodes have answered in place of the object store.
+    pub peer_hits: u64,
+    /// Requests for shared layers that they have not.
+    pub peer_misses: u64,
 }
 
 impl Storage {
@@ -83,19 +90,47 @@ impl Storage {
             evicted_bytes: cache.evicted_bytes.load(Relaxed),
             fetched_bytes: counters.fetched_bytes.load(Relaxed),
             repeats: counters.repeats.load(Relaxed),
+            peer_hits: counters.peer_hits.load(Relaxed),
+            peer_misses: counters.peer_misses.load(Relaxed),
         }
     }
 
+    /// Asks `holders` for the layers in use from now on, if those exceed one host's `budget`. Below
+    /// that they stay whole on this host and on its successor (hazard H-S37). Returns what the
+    /// holders have to be told.
+    pub fn share_layers(
+        &self,
+        peers: Arc<dyn Peers>,
+        holders: Holders,
+        budget: u64,
+    ) -> Announcement {
+        let mut wanted = if holders.0.len() > 1 { self.wanted_layers() } else { Vec::new() };
+        if wanted.iter().map(|(_, layer)| layer.meta.size).sum::<u64>() <= budget {
+            wanted.clear();
+        }
+        wanted.retain(|(_, layer)| !layer.object.avoids_peers.load(Relaxed));
+        let shared = |(timeline_id, layer): &(TimelineId, Arc<Layer>)| {
+            let LayerMeta { name, size, index_offset, .. } = *layer.meta;
+            (layer.object.file, SharedLayer { timeline_id: *timeline_id, name, size, index_offset })
+        };
+        let layers = Vec::from_iter(wanted.iter().map(shared));
+        let sharing =
+            Sharing { peers, holders: holders.clone(), layers: layers.iter().copied().collect() };
+        *self.context.fetcher.sharing.lock() = Some(Arc::new(sharing));
+        Announcement { holders, layers: layers.into_iter().map(|(_, layer)| layer).collect() }
+    }
+
     /// The uploaded layers of the timelines in use, the smallest first.
-    fn wanted_layers(&self) -> Vec<Arc<Layer>> {
+    fn wanted_layers(&self) -> Vec<(TimelineId, Arc<Layer>)> {
         let mut layers = Vec::new();
         for timeline in self.open_timelines() {
             if timeline.wants_copies_until.load(Relaxed) > self.context.parts().now() {
-                layers.extend(timeline.files().layers.values().cloned());
+                let files = timeline.files();
+                layers.extend(files.layers.values().map(|layer| (timeline.id(), layer.clone())));
             }
         }
-        layers.retain(|layer| layer.local().is_none() && layer.damage().is_empty());
-        layers.sort_by_key(|layer| layer.meta.size);
+        layers.retain(|(_, layer)| layer.local().is_none() && layer.damage().is_empty());
+        layers.sort_by_key(|(_, layer)| layer.meta.size);
         layers
     }
 }
@@ -150,6 +185,7 @@ pub async fn copy_ahead(storage: Weak<Storage>, context: Arc<Context>) {
         let before = activity();
         sleep(INTERVAL).await;
         let Some(layers) = storage.upgrade().map(|storage| storage.wanted_layers()) else { return };
+        let layers = Vec::from_iter(layers.into_iter().map(|(_, layer)| layer));
         if round % ROUNDS_PER_CHECK == 0 && !layers.is_empty() {
             cache.forget_deleted(layers.iter().map(|layer| layer.object.clone()).collect()).await;
         }

@@ -17,22 +17,22 @@ use crate::support::{
     settle,
 };
 
-const PAGES: u32 = 1024;
+pub const PAGES: u32 = 1024;
 const DELAY_MS: u64 = 30;
 const ROOM: u64 = 1 << 30;
 
 /// What some reads have cost.
 #[derive(Debug)]
-struct Cost {
-    rounds: u64,
-    requests: u64,
-    bytes: u64,
+pub struct Cost {
+    pub rounds: u64,
+    pub requests: u64,
+    pub bytes: u64,
 }
 
 /// A process without caches in memory, and the newest of its timelines.
-struct Far {
-    site: Site,
-    timeline: Arc<Timeline>,
+pub struct Far {
+    pub site: Site,
+    pub timeline: Arc<Timeline>,
     /// What each page holds.
     pages: Vec<Vec<u8>>,
 }
@@ -46,7 +46,7 @@ async fn open(dir: tempfile::TempDir, bucket: Arc<FaultyBucket>, disk_bytes: u64
 
 impl Far {
     /// One run with whole pages, and `runs` with a delta for each.
-    async fn new(runs: usize) -> Far {
+    pub async fn new(runs: usize) -> Far {
         let site = open(tempfile::tempdir().unwrap(), Arc::default(), ROOM).await;
         let timeline = site.storage.create(id(1), ROOT, Default::default()).await.unwrap();
         let size = Size { blocks: Some(PAGES), ..Size::default() };
@@ -58,7 +58,7 @@ impl Far {
     }
 
     /// Adds a run.
-    async fn write(&mut self, blocks: Range<u32>, len: usize, kind: fn(bytes::Bytes) -> Value) {
+    pub async fn write(&mut self, blocks: Range<u32>, len: usize, kind: fn(bytes::Bytes) -> Value) {
         let lsn = Lsn(self.timeline.lsns().ingest_lsn.0 + 1);
         let versions = blocks.map(|block| {
             let value = kind(noise(lsn.0 << 32 | u64::from(block), len).into());
@@ -99,13 +99,13 @@ impl Far {
         Far { site, timeline, pages: self.pages }
     }
 
-    async fn on_empty_disk(mut self, disk_bytes: u64) -> Far {
+    pub async fn on_empty_disk(mut self, disk_bytes: u64) -> Far {
         self.site.dir = tempfile::tempdir().unwrap();
         self.restart(disk_bytes).await
     }
 
     /// Reads and checks pages.
-    async fn read(&self, blocks: Range<u32>, priority: Priority) {
+    pub async fn read(&self, blocks: Range<u32>, priority: Priority) {
         let keys = Vec::from_iter(blocks.clone().map(|block| (page(block), Lsn::INVALID)));
         let at = self.timeline.lsns().ingest_lsn;
         let found = self.timeline.versions_for(&Reader::new(priority), &keys, at).await.unwrap();
@@ -114,7 +114,7 @@ impl Far {
         }
     }
 
-    async fn cost(&self, work: impl Future) -> Cost {
+    pub async fn cost(&self, work: impl Future) -> Cost {
         let bucket = &self.site.bucket;
         bucket.reads.store(0, Relaxed);
         bucket.bytes_read.store(0, Relaxed);
@@ -128,12 +128,12 @@ impl Far {
         }
     }
 
-    async fn select(&self, block: u32) -> Cost {
+    pub async fn select(&self, block: u32) -> Cost {
         self.cost(self.read(block..block + 1, Priority::Query)).await
     }
 
     /// As a compute scans: many requests at once, in no order.
-    async fn scan(&self) -> Cost {
+    pub async fn scan(&self) -> Cost {
         let firsts = (0..16).map(|number| number * 7 % 16 * 64);
         self.cost(join_all(firsts.map(|first| self.read(first..first + 64, Priority::Scan)))).await
     }

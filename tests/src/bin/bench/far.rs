@@ -256,29 +256,9 @@ impl Site<'_> {
         self.bench.block_on(self.tables.run(&self.url, mix, seconds, usize::MAX))
     }
 
-    /// Runs for a minute. The kernel drops its copies of the mount's pages every two seconds, so
-    /// that it does not keep what the cache has evicted.
+    /// Runs for a minute.
     fn run_without_kernel(&self, mix: Mix) -> Timings {
-        let process = self.cluster.process("endpoint-main");
-        let dir =
-            Path::new(process["local_dir"].as_str().expect("a directory")).join("data/base/5");
-        std::thread::scope(|scope| {
-            let (_running, ended) = mpsc::channel::<()>();
-            scope.spawn(move || {
-                while ended.recv_timeout(Duration::from_secs(2))
-                    == Err(mpsc::RecvTimeoutError::Timeout)
-                {
-                    let entries = std::fs::read_dir(&dir).expect("a database").flatten();
-                    for file in entries.flat_map(|entry| std::fs::File::open(entry.path())) {
-                        // SAFETY: a plain system call on an open file.
-                        unsafe {
-                            libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED)
-                        };
-                    }
-                }
-            });
-            self.run(mix, self.minute)
-        })
+        without_kernel(&self.cluster.process("endpoint-main"), || self.run(mix, self.minute))
     }
 
     fn row(
@@ -333,4 +313,74 @@ pub fn failover(bench: &Bench, is_tiny: bool) {
             None,
         );
     }
+}
+
+/// Does `work` while the kernel drops its copies of the pages of the endpoint with this `process`
+/// every two seconds, so that it does not keep what the cache has evicted.
+fn without_kernel<T>(process: &serde_json::Value, work: impl FnOnce() -> T) -> T {
+    let dir = Path::new(process["local_dir"].as_str().expect("a directory")).join("data/base/5");
+    std::thread::scope(|scope| {
+        let (_running, ended) = mpsc::channel::<()>();
+        scope.spawn(move || {
+            while ended.recv_timeout(Duration::from_secs(2)) == Err(mpsc::RecvTimeoutError::Timeout)
+            {
+                let entries = std::fs::read_dir(&dir).expect("a database").flatten();
+                for file in entries.flat_map(|entry| std::fs::File::open(entry.path())) {
+                    // SAFETY: a plain system call on an open file.
+                    unsafe {
+                        libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED)
+                    };
+                }
+            }
+        });
+        work()
+    })
+}
+
+/// Three hosts whose caches each hold half of the data: first each for itself, and then as one.
+pub fn peers(bench: &Bench, is_tiny: bool) {
+    const APART: &str = "peer_cache = false\n";
+    isolate().unwrap_or_else(|reason| panic!("this part needs a network of its own: {reason}"));
+    let mut hosts = Hosts::start_far_with(3, APART);
+    let url = hosts.url(1);
+    let (tables, minute) = sizes(is_tiny);
+    prepare(bench, tables, &url);
+    let mib: u32 =
+        query(&url, "SELECT pg_database_size('postgres') >> 20").parse().expect("a size");
+
+    let mut measure = |lines: &str| {
+        for host in 1..=3 {
+            hosts.end(host, libc::SIGTERM);
+            let text = std::fs::read_to_string(hosts.config_file(host)).expect("a file");
+            let others = text.split_inclusive('\n').filter(|line| !line.contains("cache"));
+            let text =
+                format!("cache_mib = {}\n{lines}{}", (mib / 2).max(16), String::from_iter(others));
+            std::fs::write(hosts.config_file(host), text).expect("a file");
+            hosts.boot(host);
+            hosts.await_ready();
+        }
+        let run = || bench.block_on(tables.run(&url, Mix::Selects, minute, usize::MAX));
+        bench.block_on(hosts.commit_through(1));
+        let status = hosts.status(hosts.host_of("endpoint-main"));
+        let mut processes = status["processes"].as_array().into_iter().flatten();
+        let process = processes.find(|one| one["id"] == "endpoint-main").expect("an endpoint");
+        without_kernel(process, || {
+            run();
+            hosts.far_store().take_counts();
+            let timings = run();
+            eprintln!("{}", hosts.varve(1, &["status"]));
+            (timings.rate(0.0, minute), timings.0.len(), hosts.far_store().take_counts())
+        })
+    };
+    let (apart, ..) = measure(APART);
+    let (rate, count, cost) = measure("");
+
+    bench.begin_cost_table(&format!("Three hosts, a far store, and {mib} MiB of pages"));
+    let name = "selects in the second minute, caches of a half each".into();
+    let work =
+        Work { name, unit: "1/s", peer: "each host for itself", goal: Goal::RatioAtLeast(4.0) };
+    bench.add_with_cost(&work, (rate, apart), Some(cost));
+    let name = "requests to the store for 1000 selects".into();
+    let work = Work { name, unit: "requests", peer: "", goal: Goal::AtMost(20.0) };
+    bench.add_with_cost(&work, (1e3 * cost.0 as f64 / count.max(1) as f64, 1.0), None);
 }

@@ -103,6 +103,8 @@ enum Part {
     Far,
     /// The loss of a host with such a store; needs root.
     Failover,
+    /// Three hosts whose disks are one cache for such a store; needs root.
+    Peers,
     /// The same as `machine` on three nodes; needs root.
     Nodes,
     /// The same with a millisecond between the hosts.
@@ -203,6 +205,7 @@ fn run(part: Part, bench: &Bench, servers: &mut Option<Servers>, is_tiny: bool) 
         Part::ImportDump => imports::dump(bench, is_tiny),
         Part::Far => far::reads(bench, is_tiny),
         Part::Failover => far::failover(bench, is_tiny),
+        Part::Peers => far::peers(bench, is_tiny),
         Part::Nodes => replicated::three_nodes(bench, Duration::ZERO),
         Part::Distant if !harness::can_delay() => {
             eprintln!("NOT RUN: a delay between hosts needs /dev/net/tun.");

@@ -1,0 +1,56 @@
+//! Timelines go to a pageserver with another number.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use layers::{Origin, Storage, StorageConfig, StorageError};
+use serde_json::{Value, json};
+use types::{Lsn, PageserverId};
+
+use crate::support::{Append, Site, config, delta, id, read};
+
+const NEXT: PageserverId = PageserverId(1);
+
+#[tokio::test(start_paused = true)]
+async fn a_family_moves_whole_wherever_the_store_fails() {
+    for puts in 0..12 {
+        let (site, root) = Site::new().await;
+        root.put(Lsn(2), vec![delta(0, 2)]).await.unwrap();
+        let origin = Origin::Branch { ancestor: root.id(), lsn: Lsn(2) };
+        for number in [2, 3] {
+            let branch = site.storage.create(id(number), origin, json!(0)).await.unwrap();
+            branch.put(Lsn(3), vec![delta(0, 3)]).await.unwrap();
+        }
+        let page = read(&site.storage.open_timeline(id(2)).await.unwrap(), 0, Lsn(3)).await;
+
+        let refuse = |_: &Value| Err(StorageError::Conflict("too late".into()));
+        assert!(site.storage.hand_over(&[id(2)], NEXT, &refuse).await.is_err());
+        assert_eq!(site.storage.open_ids().len(), 3, "a refused call closes nothing");
+
+        // Only one branch is named, and one that was never made.
+        let count = |before: &Value| Ok(json!(before.as_u64().unwrap_or_default() + 1));
+        let hand_over = async || site.storage.hand_over(&[id(2), id(9)], NEXT, &count).await;
+        site.bucket.puts_until_outage.store(puts, Relaxed);
+        let _ = tokio::time::timeout(std::time::Duration::from_secs(60), hand_over()).await;
+        site.bucket.puts_until_outage.store(0, Relaxed);
+        site.bucket.is_unreachable.store(false, Relaxed);
+        assert_eq!(hand_over().await.unwrap().len(), 3);
+        assert!(matches!(
+            site.storage.open_timeline(id(3)).await,
+            Err(StorageError::Foreign { .. })
+        ));
+
+        let dir = tempfile::tempdir().unwrap();
+        let config = StorageConfig { pageserver: NEXT, ..config(dir.path()) };
+        let next = Storage::open(config, site.bucket.clone(), Arc::new(Append)).await.unwrap();
+        for number in [2, 3] {
+            let branch = next.open_timeline(id(number)).await.unwrap();
+            assert_eq!(read(&branch, 0, Lsn(3)).await, page, "{puts} puts");
+            assert_eq!(branch.attributes(), json!(1), "they are changed once");
+        }
+
+        next.hand_over(&[id(3)], PageserverId::FIRST, &count).await.unwrap();
+        let back = site.storage.open_timeline(id(3)).await.unwrap();
+        assert_eq!((read(&back, 0, Lsn(3)).await, back.attributes()), (page, json!(2)));
+    }
+}
