@@ -172,6 +172,16 @@ impl Cluster {
         cluster
     }
 
+    /// `varve up` in a directory that may have a cluster, and keeps it afterwards.
+    pub fn start_in(dir: &Path) -> Cluster {
+        let mut cluster = Cluster::prepare(Vec::new());
+        cluster.dir = std::path::absolute(dir).expect("a directory");
+        // The run before may have been killed.
+        cluster.expect_errors(AFTER_FAULTS);
+        cluster.varve(&["up"]);
+        cluster
+    }
+
     /// Tells a cluster that was copied where this machine's Postgres is.
     fn use_own_postgres(&self) {
         let settings = std::fs::read_to_string(self.dir.join("cluster.toml")).expect("settings");

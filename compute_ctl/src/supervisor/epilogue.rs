@@ -18,6 +18,7 @@
 //! Losing all of it loses nothing that was committed, so the epilogue is abandoned when it takes
 //! too long.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
@@ -64,14 +65,23 @@ const IMAGES_PER_RECORD: usize = 32;
 /// A page as a stopped Postgres left it.
 type LocalPage = (FileTag, BlockNumber, Box<Page>);
 
-/// Appends the epilogue of the Postgres in `data_dir`, which has stopped cleanly. `written` are the
-/// files of pages that it changed. Returns its control file once the epilogue is committed.
+/// What a stopped Postgres has changed.
+pub struct Written {
+    /// The files of pages.
+    pub files: Vec<FileTag>,
+    /// The blocks of their free space maps, where those are known. The map of a large table is
+    /// larger than all that an epilogue takes, and mostly not local.
+    pub map_blocks: BTreeMap<FileTag, Vec<BlockNumber>>,
+}
+
+/// Appends the epilogue of the Postgres in `data_dir`, which has stopped cleanly. Returns its
+/// control file once the epilogue is committed.
 pub async fn write(
     leader: &Leader,
     pages: &Arc<dyn PageSource>,
     data_dir: PathBuf,
     owner: Owner,
-    written: Vec<FileTag>,
+    written: Written,
 ) -> anyhow::Result<ControlFile> {
     let end_lsn = leader.end_lsn();
     let directory = data_dir.clone();
@@ -182,7 +192,7 @@ async fn collect_pages(
     data_dir: PathBuf,
     owner: Owner,
     major: Major,
-    mut written: Vec<FileTag>,
+    Written { files: mut written, map_blocks }: Written,
 ) -> anyhow::Result<Vec<LocalPage>> {
     // Free space maps come last: they are only hints, and often not local as a whole.
     written.retain(|file| matches!(file.fork, Fork::Init | Fork::Main | Fork::Fsm));
@@ -193,7 +203,7 @@ async fn collect_pages(
         for file in written {
             let mut pages = Vec::new();
             if file.fork == Fork::Init || !is_unlogged(&data_dir, major, file) {
-                read_pages(&data_dir, major, file, &mut pages)?;
+                read_pages(&data_dir, major, (file, map_blocks.get(&file)), &mut pages)?;
             }
             if sender.blocking_send((file.fork, pages)).is_err() {
                 break;
@@ -230,12 +240,12 @@ fn is_unlogged(data_dir: &Path, major: Major, file: FileTag) -> bool {
         .is_some_and(|path| data_dir.join(path).exists())
 }
 
-/// All pages of a free space map and of an init fork; the page of a sequence; nothing of any other
-/// file.
+/// The pages of a free space map and of an init fork; the page of a sequence; nothing of any other
+/// file. If its `changed` blocks are known, only those are read.
 fn read_pages(
     data_dir: &Path,
     major: Major,
-    file: FileTag,
+    (file, changed): (FileTag, Option<&Vec<BlockNumber>>),
     pages: &mut Vec<LocalPage>,
 ) -> anyhow::Result<()> {
     if file.spc == 0 {
@@ -250,7 +260,8 @@ fn read_pages(
     }
 
     // A free space map has more than one segment only for tables over 5 TiB.
-    for block in 0..(blocks as BlockNumber).min(BLOCKS_PER_SEGMENT) {
+    let is_wanted = |block: &_| changed.is_none_or(|changed| changed.binary_search(block).is_ok());
+    for block in (0..(blocks as BlockNumber).min(BLOCKS_PER_SEGMENT)).filter(is_wanted) {
         let mut content = Box::new([0; BLOCK_SIZE]);
         opened
             .read_exact_at(&mut content[..], u64::from(block) * BLOCK_SIZE as u64)

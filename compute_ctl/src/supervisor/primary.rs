@@ -315,12 +315,18 @@ async fn finish(
     let data_dir = started.local.data();
     let owner = started.local.owner();
     let written = match &compute.mount {
-        Some(mount) => mount.written_files(),
+        Some(mount) => epilogue::Written {
+            files: mount.written_files(),
+            map_blocks: mount.written_map_blocks(),
+        },
         None => {
             let data_dir = data_dir.clone();
             let since = started.since;
-            spawn_blocking(move || owner.impersonate(|| epilogue::written_since(&data_dir, since)))
-                .await??
+            let find = move || owner.impersonate(|| epilogue::written_since(&data_dir, since));
+            epilogue::Written {
+                files: spawn_blocking(find).await??,
+                map_blocks: Default::default(),
+            }
         }
     };
 

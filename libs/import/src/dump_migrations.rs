@@ -22,15 +22,15 @@ use crate::dump_selection::{Extent, Relation};
 use crate::dump_survey::{Database, read_contents};
 use crate::session;
 
-/// Each relation and each enum, with what its name leads to, and whether it is an enum.
+/// Each relation and each enum, with what its name leads to, and its kind.
 const OBJECTS: &str = "\
 SELECT nspname, relname::text, concat(CASE relkind WHEN 'r' THEN relfilenode ELSE c.oid END, ' ',
     hashtext(ARRAY(SELECT concat(attname, ' ', atttypid) FROM pg_attribute
-                   WHERE attrelid = c.oid AND attnum > 0 ORDER BY attnum)::text)), false
+                   WHERE attrelid = c.oid AND attnum > 0 ORDER BY attnum)::text)), relkind
 FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
 WHERE relkind IN ('r', 'p', 'v', 'm', 'f', 'S') AND relpersistence <> 't' AND c.oid >= 16384
 UNION ALL
-SELECT nspname, typname, t.oid::text, true
+SELECT nspname, typname, t.oid::text, 'e'
 FROM pg_type t JOIN pg_namespace n ON n.oid = typnamespace WHERE typtype = 'e'";
 /// The objects that no dump locks, each with a key, a state and a name: the values of enums,
 /// composite types, and the tables with the configuration of extensions.
@@ -104,22 +104,27 @@ impl Schema {
         let name_of = |one: &Relation| [one.schema.clone(), one.name.clone()];
         let relations = contents.relations.values();
         let dumpable = BTreeSet::from_iter(relations.clone().map(name_of));
-        let (copied, left_out): (Vec<_>, Vec<_>) =
-            relations.partition(|one| selection.extent(&contents, one) == Extent::Rows);
-        let copied = BTreeSet::from_iter(copied.iter().map(|one| &one.schema));
-        let mut versions = read_versions(client).await?;
-        versions.retain(|name, _| copied.contains(name));
+        let left_out = relations.filter(|one| selection.extent(&contents, one) != Extent::Rows);
+        let left_out = BTreeSet::from_iter(left_out.map(name_of));
         let skipped = contents.schemas.iter().filter(|name| !selection.takes_schema(name));
-        let objects = rows(client, OBJECTS).await?.into_iter();
-        let objects = objects.filter_map(|[schema, name, state, is_enum]| {
+
+        let mut objects = BTreeMap::new();
+        let mut with_rows = BTreeSet::new();
+        for [schema, name, state, kind] in rows(client, OBJECTS).await? {
             let name = [schema, name];
-            (is_enum == "t" || dumpable.contains(&name)).then_some((name, state))
-        });
+            if kind == "e" || dumpable.contains(&name) {
+                let has_rows = ["r", "S"].contains(&&*kind) && !left_out.contains(&name);
+                with_rows.extend(has_rows.then(|| name[0].clone()));
+                objects.insert(name, state);
+            }
+        }
+        let mut versions = read_versions(client).await?;
+        versions.retain(|name, _| with_rows.contains(name));
         Ok(Schema {
             options: selection.options(&contents),
             skipped: skipped.cloned().collect(),
-            left_out: left_out.into_iter().map(name_of).collect(),
-            objects: objects.collect(),
+            left_out,
+            objects,
             unlocked: read_unlocked(client).await?,
             versions,
         })

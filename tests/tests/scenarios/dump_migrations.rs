@@ -103,10 +103,16 @@ fn a_dump_copes_with_a_deadlock_a_renamed_choice_and_a_single_connection() {
     let deadlock = "SET deadlock_timeout = '1min'; LOCK later; CALL await_waiter(); LOCK t";
     setup.expect("deadlock", "--jobs=2", deadlock, "deadlock detected");
 
-    // The dump does not read this table of an extension.
-    let truncate = "LOCK t; CALL await_waiter(); TRUNCATE queue";
+    // The dump reads no row of an extension's table, nor of this schema.
+    let reports = "CREATE SCHEMA reports CREATE TABLE log (a int) CREATE VIEW v AS SELECT 1";
+    setup.source.sql(reports);
+    let truncate = &format!(
+        "LOCK pg_largeobject; {{checked}}; CALL await_waiter(); TRUNCATE queue;
+         ALTER SCHEMA reports RENAME TO former; {reports}"
+    );
     let (is_done, said) = setup.import("extension", "--jobs=1", truncate);
     assert!(is_done && !said.contains("has changed"), "{said}");
+    setup.source.sql("DROP SCHEMA reports, former CASCADE");
 
     let (is_done, said) = setup.import("renamed", "--jobs=2", "ALTER TABLE log RENAME TO former");
     assert!(!is_done && said.contains("no longer has the table 'log'"), "{said}");

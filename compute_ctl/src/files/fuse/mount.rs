@@ -1,5 +1,6 @@
 //! Makes a mount of the description of a data directory, and ends it.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
@@ -13,7 +14,7 @@ use pgformat::control::ControlFile;
 use rustix::process::geteuid;
 use tokio::runtime::Handle;
 use tokio_util::task::AbortOnDropHandle;
-use types::{FileTag, Fork, Lsn};
+use types::{BlockNumber, FileTag, Fork, Lsn};
 use wire::compute::HandedFile;
 use wire::problems::{ProblemCode, Problems};
 use wire::task::spawn_blocking;
@@ -26,6 +27,7 @@ use super::free_space::{ChangedMap, LoggedMaps};
 use super::health::Health;
 use super::kept_files::KeptFiles;
 use super::kernel;
+use super::mounted_file::MountedFile;
 use super::reader::Reader;
 use super::reserve::is_full;
 use super::spiller::Spiller;
@@ -276,6 +278,16 @@ impl Mounted {
     /// Postgres has ended.
     pub fn written_files(&self) -> Vec<FileTag> {
         self.files.written()
+    }
+
+    /// The written blocks in the first segment of each free space map, in order.
+    pub fn written_map_blocks(&self) -> BTreeMap<FileTag, Vec<BlockNumber>> {
+        let of_map = |(_, file): (_, Arc<MountedFile>)| {
+            let origin =
+                file.relation().filter(|own| own.file.fork == Fork::Fsm && own.segment == 0)?;
+            Some((origin.file, file.contents().written_blocks().collect()))
+        };
+        self.files.on_disk().into_iter().filter_map(of_map).collect()
     }
 
     /// Where the last checkpoint is, unless the control file is being written.

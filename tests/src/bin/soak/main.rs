@@ -13,6 +13,7 @@ mod load;
 mod run;
 mod space;
 mod standby;
+mod terabyte;
 
 use std::time::{Duration, Instant};
 
@@ -27,6 +28,10 @@ fn main() {
     let options = Options::parse();
     if let Some(megabytes) = options.table_mb {
         large_table::run(megabytes);
+        return println!("ok");
+    }
+    if let Some(gib) = options.large.gib {
+        terabyte::run(gib, &options.large);
         return println!("ok");
     }
 

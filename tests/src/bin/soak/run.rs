@@ -11,6 +11,7 @@ use rand::rngs::StdRng;
 use types::Lsn;
 
 use crate::standby::Standby;
+use crate::terabyte;
 
 /// The disk for everything of the cluster: object store, safekeepers, pageserver, computes and
 /// logs.
@@ -26,6 +27,8 @@ pub struct Options {
     /// Work on one table of this size on a disk of 2 GiB instead, without failures.
     #[arg(long, exclusive = true, value_parser = clap::value_parser!(u64).range(1..))]
     pub table_mb: Option<u64>,
+    #[command(flatten)]
+    pub large: terabyte::Large,
     /// How long clients work.
     #[arg(long, default_value = "3600", default_value_if("tiny", "true", "24"))]
     pub seconds: u64,
