@@ -6,9 +6,9 @@
 //! values. `pg_dump` does not notice. It also copies a new partition of a table that is left out,
 //! since it is given a list of names.
 //!
-//! Some objects can spoil the dump until its end, because it does not lock them. A table whose
-//! schema is swapped for another looks empty too, and the values of an enum or a composite type are
-//! written as that type is when their row is read.
+//! Some objects can spoil the dump until its end, because it does not lock them. The values of an
+//! enum or a composite type are written as that type is when their row is read. For schemas, see
+//! [`crate::dump_swaps`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,6 +20,7 @@ use wire::client::Client;
 use crate::connection::{self, row, rows};
 use crate::dump_selection::{Extent, Relation};
 use crate::dump_survey::{Database, read_contents};
+use crate::dump_swaps::{Schemas, Swaps};
 use crate::session;
 
 /// Each relation and each enum, with what its name leads to, and its kind.
@@ -46,10 +47,6 @@ UNION ALL
 SELECT format('table %I.%I', nspname, relname), relfilenode::text, nspname, relname
 FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
 WHERE relkind = 'r' AND c.oid IN (SELECT unnest(extconfig) FROM pg_extension)";
-/// The schemas with tables, each with its oid and the version of its row.
-const SCHEMAS: &str = "\
-SELECT nspname, oid, xmin FROM pg_namespace
-WHERE oid IN (SELECT relnamespace FROM pg_class WHERE relkind = 'r')";
 /// The tables that a dump has locked, which are those that it has. None is, once it has ended.
 const LOCKED: &str = "\
 SELECT DISTINCT nspname, relname
@@ -83,8 +80,7 @@ pub struct Schema {
     /// The answer to [`OBJECTS`], without the relations that are part of an extension.
     objects: BTreeMap<Name, String>,
     unlocked: Unlocked,
-    /// The answer to [`SCHEMAS`] for those from which rows are copied.
-    versions: BTreeMap<String, [String; 2]>,
+    schemas: Schemas,
 }
 
 /// A session beside a dump.
@@ -108,25 +104,18 @@ impl Schema {
         let left_out = BTreeSet::from_iter(left_out.map(name_of));
         let skipped = contents.schemas.iter().filter(|name| !selection.takes_schema(name));
 
-        let mut objects = BTreeMap::new();
-        let mut with_rows = BTreeSet::new();
-        for [schema, name, state, kind] in rows(client, OBJECTS).await? {
+        let objects = rows(client, OBJECTS).await?.into_iter();
+        let objects = objects.filter_map(|[schema, name, state, kind]| {
             let name = [schema, name];
-            if kind == "e" || dumpable.contains(&name) {
-                let has_rows = ["r", "S"].contains(&&*kind) && !left_out.contains(&name);
-                with_rows.extend(has_rows.then(|| name[0].clone()));
-                objects.insert(name, state);
-            }
-        }
-        let mut versions = read_versions(client).await?;
-        versions.retain(|name, _| with_rows.contains(name));
+            (kind == "e" || dumpable.contains(&name)).then_some((name, state))
+        });
         Ok(Schema {
             options: selection.options(&contents),
             skipped: skipped.cloned().collect(),
             left_out,
-            objects,
+            objects: objects.collect(),
             unlocked: read_unlocked(client).await?,
-            versions,
+            schemas: Schemas::read(client).await?,
         })
     }
 
@@ -149,11 +138,6 @@ impl Schema {
         let mut names = changed.map(|(_, (_, name))| name);
         names.find(|name| !self.skipped.contains(&name[0]) && !self.left_out.contains(*name))
     }
-}
-
-async fn read_versions(client: &mut Client) -> anyhow::Result<BTreeMap<String, [String; 2]>> {
-    let all = rows(client, SCHEMAS).await?.into_iter();
-    Ok(all.map(|[name, oid, xmin]| (name, [oid, xmin])).collect())
 }
 
 async fn read_unlocked(client: &mut Client) -> anyhow::Result<Unlocked> {
@@ -184,28 +168,14 @@ pub async fn resume(database: &Database) -> anyhow::Result<Watcher<'_>> {
     }
 }
 
-/// What has happened to the schemas from which rows are copied.
-#[derive(Default)]
-pub struct SchemaChanges {
-    /// Their names now lead to others.
-    pub replaced: Vec<String>,
-    /// These have had a `GRANT`, or were renamed and back. The catalog does not show which.
-    pub touched: Vec<String>,
-}
-
 impl Watcher<'_> {
-    /// Compares the schemas with those `before` the dump. If one is gone, it was dropped after the
-    /// dump had released its tables, or the dump has failed.
-    pub async fn compare_schemas(&mut self, before: &Schema) -> anyhow::Result<SchemaChanges> {
-        let mut changes = SchemaChanges::default();
-        for (name, [oid, xmin]) in read_versions(&mut self.0).await? {
-            match before.versions.get(&name) {
-                Some([former, _]) if *former != oid => changes.replaced.push(name),
-                Some([_, former]) if *former != xmin => changes.touched.push(name),
-                _ => {}
-            }
-        }
-        Ok(changes)
+    /// Compares the schemas with those `before` the dump.
+    pub async fn find_swaps(&mut self, before: &Schema) -> anyhow::Result<Swaps> {
+        let is_copied = |schema: &str, table: &str| {
+            let name = [schema.to_owned(), table.to_owned()];
+            before.objects.contains_key(&name) && !before.left_out.contains(&name)
+        };
+        Ok(before.schemas.find_swaps(&Schemas::read(&mut self.0).await?, is_copied))
     }
 
     /// Ends the session, once the dump has its locks. Returns an object that has changed since the
@@ -234,8 +204,8 @@ mod tests {
         let object = |word: &str| (["s".to_owned(), word[..1].into()], word[1..].to_owned());
         let objects = BTreeMap::from_iter(words.split(' ').map(object));
         let left_out = objects.keys().filter(|name| name[1].as_str() < "a").cloned().collect();
-        let (options, skipped, unlocked, versions) = Default::default();
-        Schema { options, skipped, left_out, objects, unlocked, versions }
+        let (options, skipped, unlocked, schemas) = Default::default();
+        Schema { options, skipped, left_out, objects, unlocked, schemas }
     }
 
     #[test]

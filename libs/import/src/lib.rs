@@ -38,6 +38,7 @@ pub mod needs;
 pub mod session;
 
 pub mod dump_survey;
+pub mod dump_swaps;
 pub mod slot;
 
 pub mod dump_migrations;

@@ -92,9 +92,14 @@ fn a_migration_during_a_dump_costs_no_row_and_no_value() {
         ALTER SCHEMA live RENAME TO former; ALTER SCHEMA staging RENAME TO live";
     setup.expect("replaced", "--jobs=1", replace, "has changed the schema live during");
 
-    let undo = "LOCK pg_largeobject; {checked}; CALL await_waiter();
-        ALTER SCHEMA live RENAME TO aside; ALTER SCHEMA aside RENAME TO live";
-    setup.expect("undone", "--jobs=2", undo, "can empty their tables here: live");
+    let swap = "ALTER SCHEMA live RENAME TO aside; ALTER SCHEMA former RENAME TO live;
+        ALTER SCHEMA aside RENAME TO former";
+    let undo = format!("LOCK pg_largeobject; {{checked}}; CALL await_waiter(); {swap}; {swap}");
+    setup.expect("undone", "--jobs=2", &undo, "has changed the schema former during");
+
+    let grant = "LOCK pg_largeobject; {checked}; CALL await_waiter();
+        GRANT USAGE ON SCHEMA live TO mover";
+    setup.expect("granted", "--jobs=2", grant, "may be empty here: live");
 }
 
 #[test]

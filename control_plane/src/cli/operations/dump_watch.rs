@@ -7,8 +7,9 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
-use import::dump_migrations::{self, Schema, SchemaChanges, Watcher};
+use import::dump_migrations::{self, Schema, Watcher};
 use import::dump_survey::Database;
+use import::dump_swaps::Swaps;
 use tokio::time::sleep;
 
 use super::worker::Temporary;
@@ -175,20 +176,20 @@ async fn find_change(
             return Ok(None);
         }
     };
-    let SchemaChanges { replaced, touched } = watcher.compare_schemas(before).await?;
+    let Swaps { likely, possible } = watcher.find_swaps(before).await?;
     let other = if is_watched {
         watcher.end_with_unlocked(before).await?.map(Change::Unlocked)
     } else {
         watcher.end(before).await?.map(Change::Unwatched)
     };
     let change =
-        replaced.first().map(|name| Change::Unlocked(format!("the schema {name}"))).or(other);
+        likely.first().map(|name| Change::Unlocked(format!("the schema {name}"))).or(other);
     // Some sources repeat their grants all day, so that must not repeat the dump.
-    if change.is_none() && !touched.is_empty() {
+    if change.is_none() && !possible.is_empty() {
         warn(printable(&format!(
-            "these schemas have had a GRANT during the dump, which is harmless, or were swapped \
-             for others and back, which can empty their tables here: {:.1000}",
-            touched.join(", ")
+            "these schemas have had a GRANT during the dump, which is harmless. If instead they \
+             were swapped for new ones and back, their tables may be empty here: {:.1000}",
+            possible.join(", ")
         )));
     }
     Ok(change)
