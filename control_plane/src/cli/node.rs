@@ -200,6 +200,7 @@ async fn rebalance(store: &Store, options: &Options) -> anyhow::Result<()> {
     let store = store.open(options).await?;
     let catalog = CatalogStore::unread(store.bucket().clone(), store.get().tenant_id, None);
     let before = primaries(&catalog).await;
+    let were_alone = projects_alone(&catalog).await;
     let begin = |roster: &mut Roster| {
         roster.is_rebalancing = true;
         Ok(())
@@ -212,8 +213,15 @@ async fn rebalance(store: &Store, options: &Options) -> anyhow::Result<()> {
         .await?;
 
     let moved = warn_of_moves(before, primaries(&catalog).await);
+    let mut alone = projects_alone(&catalog).await;
+    alone.retain(|name| !were_alone.contains(name));
     if options.json {
-        return print_json(&serde_json::json!({ "rebalanced": true, "moved": moved }));
+        return print_json(
+            &serde_json::json!({ "rebalanced": true, "moved": moved, "alone": alone }),
+        );
+    }
+    for name in alone {
+        print(format!("The project '{name}' has got a pageserver to itself."))?;
     }
     print("The endpoints are spread evenly: 'varve status' shows where they run.")
 }
@@ -225,6 +233,12 @@ async fn primaries(catalog: &CatalogStore) -> BTreeMap<String, NodeId> {
     let Ok(catalog) = catalog.get().await else { return BTreeMap::new() };
     let placed = |branch: &Branch| Some((branch.name.clone(), branch.placement.node_id?));
     catalog.branches.watched().filter_map(placed).collect()
+}
+
+/// The projects that have a pageserver to themselves, as of the last look at the [`primaries`].
+async fn projects_alone(catalog: &CatalogStore) -> Vec<String> {
+    let Ok(catalog) = catalog.get().await else { return Vec::new() };
+    catalog.projects.all().filter(|own| own.is_alone).map(|own| own.name.clone()).collect()
 }
 
 /// Names the branches whose [`primaries`] are on other nodes now, and returns them.

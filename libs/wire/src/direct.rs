@@ -81,12 +81,16 @@ impl Side {
     }
 }
 
+/// The socket file in the same folder that `file` is a link to, or else `file` itself.
+pub(crate) fn follow_link(file: &Path) -> PathBuf {
+    let target = std::fs::read_link(file).unwrap_or_default();
+    target.file_name().map_or(file.to_owned(), |name| file.with_file_name(name))
+}
+
 /// For a role: connects to the role at the socket file `usual`, or to the one that a node leads to
 /// from there. The file may be a link to another in the cluster's private folder.
 pub(crate) async fn connect(usual: &Path) -> io::Result<Socket> {
-    let target = std::fs::read_link(usual).ok();
-    let linked = target.and_then(|target| Some(usual.with_file_name(target.file_name()?)));
-    let mut node = match Side::Route.reach(linked.as_deref().unwrap_or(usual)).await? {
+    let mut node = match Side::Route.reach(&follow_link(usual)).await? {
         Reached::Direct(node) => node,
         Reached::Plain(stream) => return Ok(Transport::Unix(stream).into()),
     };

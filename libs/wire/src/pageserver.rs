@@ -18,7 +18,8 @@ pub struct Status {
     /// The pageserver's configured number.
     #[schema(value_type = u32)]
     pub node_id: NodeId,
-    /// For how long it has run in all. Its timelines' history grows old by that.
+    /// For how long it has run in all. Its timelines' history grows old by that. Absent while it
+    /// runs without the object store.
     #[serde(default)]
     pub age_seconds: Option<u64>,
     /// The timelines that are awake or being woken. One that sleeps has all its WAL in the object

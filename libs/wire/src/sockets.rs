@@ -25,7 +25,7 @@ use parking_lot::Mutex;
 use reqwest::{Method, RequestBuilder, Response};
 
 use crate::client::Address;
-use crate::direct::Side;
+use crate::direct::{Side, follow_link};
 use crate::request_id::{self, RequestId};
 
 /// How long an unused connection is kept.
@@ -106,6 +106,8 @@ impl Sockets {
     /// Sends a [`request`] to the listener at `address`, and returns the beginning of the answer.
     pub async fn send(&self, address: &str, request: RequestBuilder) -> reqwest::Result<Response> {
         let Address::Unix(file) = self.address(address) else { return request.send().await };
+        // A connection that is kept must not outlast the link that has led to it.
+        let file = follow_link(&file);
 
         let client_for = |path: &Path| {
             let builder = reqwest::Client::builder().no_proxy().pool_idle_timeout(KEEP_OPEN);
@@ -168,5 +170,29 @@ impl ShortPath {
 
     pub(crate) fn path(&self) -> &Path {
         &self.path
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::UnixListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_connection_that_is_kept_ends_with_the_link_that_has_led_to_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let sockets = Sockets::new(Some(dir.path().into())).keeping_connections();
+        let link = dir.path().join("link");
+        for name in ["old", "new"] {
+            let listener = UnixListener::bind(dir.path().join(name)).unwrap();
+            let router = axum::Router::new().fallback(async move || name);
+            tokio::spawn(axum::serve(listener, router).into_future());
+
+            let _ = std::fs::remove_file(&link);
+            std::os::unix::fs::symlink(name, &link).unwrap();
+            let answer = sockets.send("link", request(Method::GET, "link", "/")).await.unwrap();
+            assert_eq!(answer.text().await.unwrap(), name);
+        }
     }
 }

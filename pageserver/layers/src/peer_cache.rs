@@ -34,8 +34,8 @@ const ANNOUNCED_TIME: Duration = Duration::from_secs(60);
 /// The stripes count as last used when the request this many before the newest came. So a few
 /// requests displace nothing that is in use.
 const REQUESTS_MAX: usize = 256;
-/// After an eviction nothing is copied for this long, unless all fits. The room that the budget
-/// leaves for growth would otherwise be filled and emptied in turns.
+/// After an eviction nothing is copied for this long, unless all fits or the limit doubles. The
+/// room that the budget leaves for growth would otherwise be filled and emptied in turns.
 const EVICTION_PAUSE: Duration = Duration::from_secs(300);
 /// A layer that the object store has lost is asked for again after this long.
 const LOST_SECONDS: Seconds = 3600;
@@ -82,8 +82,8 @@ struct State {
     timelines: BTreeMap<TimelineId, Announced>,
     /// When the last requests came, the newest first.
     requests: VecDeque<Instant>,
-    /// The count of evicted bytes, and when it has last grown.
-    last_eviction: (u64, Option<Instant>),
+    /// The count of evicted bytes, when it has last grown, and the limit at that time.
+    last_eviction: (u64, Option<(Instant, u64)>),
 }
 
 /// The stripes of one node.
@@ -186,7 +186,7 @@ impl PeerCache {
         }
         cache.evict().await;
 
-        if self.has_lately_evicted() && needed > cache.room() {
+        if self.has_lately_evicted(limit) && needed > cache.room() {
             return Ok(false);
         }
         let mut room = Some(cache.room());
@@ -237,13 +237,13 @@ impl PeerCache {
         missing
     }
 
-    fn has_lately_evicted(&self) -> bool {
+    fn has_lately_evicted(&self, limit: u64) -> bool {
         let evicted = self.fetcher.cache.evicted_bytes.load(Relaxed);
         let last = &mut self.state.lock().last_eviction;
         if last.0 != evicted {
-            *last = (evicted, Some(Instant::now()));
+            *last = (evicted, Some((Instant::now(), limit)));
         }
-        last.1.is_some_and(|at| at.elapsed() < EVICTION_PAUSE)
+        last.1.is_some_and(|(at, then)| at.elapsed() < EVICTION_PAUSE && limit / 2 <= then)
     }
 
     /// Drops what the timeline no longer has, and the stripes that now belong to other nodes.

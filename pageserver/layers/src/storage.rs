@@ -50,8 +50,8 @@ pub struct Storage {
     timelines: Mutex<BTreeMap<TimelineId, Slot>>,
     /// The timelines that this process has put to sleep.
     sleepers: Mutex<BTreeMap<TimelineId, Sleeper>>,
-    /// The timelines that are being handed over, and must not be opened again.
-    leaving: Mutex<BTreeSet<TimelineId>>,
+    /// For each hand-over that is under way, the timelines that must not be opened again.
+    leaving: Mutex<Vec<Weak<BTreeSet<TimelineId>>>>,
     /// Read-locked while a timeline is opened, created or deleted, so that none is put to sleep
     /// meanwhile. The write lock is only ever tried, never awaited.
     opening: RwLock<()>,

@@ -47,6 +47,8 @@ pub struct Context {
     pub tenant_id: TenantId,
     /// The object store.
     pub bucket: Arc<dyn Bucket>,
+    /// It never uses that store. See [`Config::is_offline`].
+    pub is_offline: bool,
     /// Checks the token of every client.
     pub verifier: Verifier,
     /// All versions of all keys of all timelines.
@@ -119,6 +121,7 @@ impl Context {
         Ok(Arc::new(Context {
             node_id: config.node_id,
             id: config.pageserver_id,
+            is_offline: config.is_offline,
             verifier: Verifier::from_hex(&config.auth_public_key, config.tenant_id)
                 .context("auth_public_key")?
                 .with_keys_file(config.auth_keys_file),

@@ -148,11 +148,16 @@ impl KeptFiles {
         }
     }
 
-    /// Deletes the files of a timeline that is deleted.
-    pub async fn delete(&self, timeline_id: TimelineId) -> Result<(), BucketError> {
+    /// Removes the copy that would stand in for a timeline's files during an outage.
+    pub async fn remove_copy(&self, timeline_id: TimelineId) {
         if let Some(copies) = &self.copies {
             copies.remove(&copy_name(timeline_id)).await;
         }
+    }
+
+    /// Deletes the files of a timeline that is deleted.
+    pub async fn delete(&self, timeline_id: TimelineId) -> Result<(), BucketError> {
+        self.remove_copy(timeline_id).await;
         self.bucket.delete_all(&self.list(timeline_id).await?).await
     }
 }

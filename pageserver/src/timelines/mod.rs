@@ -268,6 +268,12 @@ impl Timelines {
         Ok(found?)
     }
 
+    /// Drops what this process remembers of a timeline that another pageserver has now.
+    pub async fn note_handed_over(&self, id: TimelineId) {
+        self.not_deleted().remove(&id);
+        self.context.replication_slots.remove_copy(id).await;
+    }
+
     fn not_deleted(&self) -> MutexGuard<'_, BTreeSet<TimelineId>> {
         self.not_deleted.lock()
     }
@@ -297,7 +303,8 @@ impl Timelines {
 
         Status {
             node_id: self.context.node_id,
-            age_seconds: Some(self.context.age.seconds()),
+            // Without the store it counts from zero, and a move by that age would erase history.
+            age_seconds: (!self.context.is_offline).then(|| self.context.age.seconds()),
             timelines: timelines.into_values().collect(),
             problems: self.context.problems.list(),
         }

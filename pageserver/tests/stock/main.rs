@@ -484,6 +484,12 @@ async fn a_pageserver_leaves_the_timelines_of_another_one_alone() {
         other.stop().await;
     }
 
+    // A move must not go by the age of one that cannot read it (hazard H-S18).
+    let offline = Pageserver::start(Config { is_offline: true, ..numbered(3) }, &issuer).await;
+    assert!(offline.json("v1/status").await["age_seconds"].is_null());
+    assert!(owner.json("v1/status").await["age_seconds"].is_u64());
+    offline.stop().await;
+
     stock.run("CREATE TABLE t ()");
     safekeeper.state.send_modify(|state| state.commit_lsn = stock.end_lsn());
     owner.wait_for(stock.end_lsn()).await;

@@ -42,8 +42,7 @@ fn a_project_larger_than_a_cache_is_read_from_all_hosts_and_gets_a_pageserver_to
         });
 
         eventually("it is known to be large", || {
-            hosts.varve(1, &["node", "rebalance"]);
-            project(&hosts, "large")["alone"] == true
+            hosts.varve(1, &["node", "rebalance"]).contains("'large' has got a pageserver")
         });
         assert_eq!(project(&hosts, "large")["pageserver"], "pageserver-1");
 
@@ -69,12 +68,12 @@ fn a_project_moves_between_pageservers_under_a_session_with_its_branches_and_its
         let said = hosts.refused(1, &["project", "move", "shop", "--to", "pageserver-77"]);
         assert!(said.contains("choose from pageserver, pageserver-1"), "{said}");
 
-        // A checkpoint after the change of a setting waits for the pageserver to store that.
         let session =
             hosts.varve(1, &["psql", "shop:main", "-XAtqc", "SELECT pg_postmaster_start_time()"]);
         for (to, round) in ["pageserver-4", "pageserver", "pageserver-1"].into_iter().zip(1..) {
             hosts.varve(round, &["project", "move", "shop", "--to", to]);
             assert_eq!(project(&hosts, "shop")["pageserver"], to);
+            // This checkpoint waits until the pageserver has stored the setting.
             way.sql(&format!("ALTER SYSTEM SET work_mem = '{round}MB'"));
             way.sql("CHECKPOINT");
             way.sql(&format!("INSERT INTO t VALUES (-{round}, '')"));

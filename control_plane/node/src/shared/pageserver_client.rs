@@ -124,8 +124,10 @@ impl PageserverClient {
         let status: pageserver::Status =
             self.api.get_quickly("/v1/status").await.map_err(|error| self.failed(error))?;
         status.age_seconds.ok_or_else(|| {
-            let message =
-                format!("{} is of an earlier version: restart it", pageserver_id(self.id));
+            let message = format!(
+                "{} runs without the object store, or in an earlier version",
+                pageserver_id(self.id)
+            );
             ApiError::conflict(ErrorCode::NodeOutdated, message)
         })
     }

@@ -91,12 +91,12 @@ async fn tell(state: &Arc<SharedState>, cache: &PeerCache, copies: &AllCopies) {
             let own = state.clone();
             let budget_bytes = blocking::run(move || Ok(own.cluster.budget()?.0)).await?;
             state.node.report(|report| report.peer_cache_bytes = Some(budget_bytes));
-            let status = status_of(&cache.stats(), budget_bytes);
+            let stats = cache.stats();
             {
                 let mut copies = copies.lock();
                 let own = copies.entry(PEER_CACHE.into()).or_default();
-                own.is_wanted = status.by_age.iter().any(|part| part.bytes > 0);
-                own.status = status;
+                own.is_wanted = stats.wanted_bytes > 0;
+                own.status = status_of(&stats, budget_bytes);
             }
 
             let view = state.node.view();

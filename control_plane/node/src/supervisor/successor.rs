@@ -4,7 +4,7 @@
 //! Nothing here is durable or required.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use catalog::roles::pageserver_id;
@@ -44,13 +44,33 @@ pub type AllCopies = Mutex<BTreeMap<String, Copies>>;
 
 /// Keeps `copies` up to date for as long as the node runs.
 pub async fn run(state: &SharedState, copies: &AllCopies) {
-    pages::for_each(state, |id| follow(state, id, copies)).await;
+    tokio::join!(pages::for_each(state, |id| follow(state, id, copies)), remove_unused(state));
+}
+
+/// Removes the copies for pageservers that the cluster has given up while this node was down.
+async fn remove_unused(state: &SharedState) {
+    state.node.until(|view| view.catalog.as_ref().map(drop)).await;
+    let Ok(mut entries) = tokio::fs::read_dir(&state.cluster.dir).await else { return };
+    while let Ok(Some(entry)) = entries.next_entry().await {
+        let name = entry.file_name().to_string_lossy().into_owned();
+        let number = name.rsplit('-').next().and_then(|number| number.parse().ok());
+        if let Some(id) = number.map(PageserverId).filter(|id| pageserver_id(*id) == name)
+            && !state.node.view().pageservers().contains(&id)
+            && !state.processes.is_running(&name)
+        {
+            let _ = tokio::fs::remove_dir_all(layers_dir(state, &name)).await;
+        }
+    }
+}
+
+fn layers_dir(state: &SharedState, name: &str) -> PathBuf {
+    state.cluster.process_dir(name).join("data").join(pageserver::LAYERS_DIR)
 }
 
 async fn follow(state: &SharedState, id: PageserverId, copies: &AllCopies) {
     let node = &state.node;
     let name = pageserver_id(id);
-    let dir = state.cluster.process_dir(&name).join("data").join(pageserver::LAYERS_DIR);
+    let dir = layers_dir(state, &name);
     let is_owner = |view: &View| view.node_of_pageserver(id) == Some(node.id());
 
     loop {

@@ -30,9 +30,12 @@ pub struct Usage {
 /// While they are read, they displace the pages of endpoints, since a part that is missing costs a
 /// hundred times as much as a page. That pays only if all of them fit, and leave room for pages.
 pub fn of_stripes(budget: u64, bytes: u64, wanted: u64, age: Option<u64>) -> [(u64, u64); 2] {
-    let least = if wanted <= budget / 4 * 3 { 0 } else { AGE_OF_COPIES };
-    let age = age.unwrap_or(u64::MAX).clamp(least, AGE_OF_SPARE_STRIPES);
-    [(age, wanted.min(budget)), (AGE_OF_SPARE_STRIPES + 1, bytes.saturating_sub(wanted))]
+    let fits = wanted <= budget / 4 * 3;
+    let age =
+        age.unwrap_or(u64::MAX).clamp(if fits { 0 } else { AGE_OF_COPIES }, AGE_OF_SPARE_STRIPES);
+    // Otherwise they only grow into free room, and none is kept free for them.
+    let claimed = if fits { wanted } else { wanted.min(bytes) };
+    [(age, claimed), (AGE_OF_SPARE_STRIPES + 1, bytes.saturating_sub(wanted))]
 }
 
 /// The most that each of `caches` may hold until the next round.
@@ -107,5 +110,19 @@ mod tests {
     fn unlogged_tables_leave_a_part_of_the_budget_to_the_others() {
         let caches = [cache(true, u64::MAX, &[]), cache(true, 0, &[(1, 1000)])];
         assert_eq!(shares(1600, &caches), [1225, 375]);
+    }
+
+    #[test]
+    fn stripes_displace_pages_only_if_all_fit_and_they_are_read() {
+        let share = |bytes, wanted, age| {
+            let by_age = of_stripes(3200, bytes, wanted, age).into();
+            let stripes = Usage { unevictable: 0, by_age, is_running: true };
+            shares(3200, &[Usage { by_age: vec![(5000, 3200)], ..stripes.clone() }, stripes])[1]
+        };
+        assert_eq!(share(0, 2000, Some(100)), 2050);
+        assert_eq!(
+            [share(0, 2000, None), share(0, 2000, Some(9000)), share(900, 3000, Some(1))],
+            [50; 3]
+        );
     }
 }

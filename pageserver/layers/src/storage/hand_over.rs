@@ -6,6 +6,7 @@
 //! cannot be opened anywhere. A repeated call does the rest.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Weak};
 
 use futures::future::join_all;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
@@ -48,26 +49,33 @@ impl Storage {
         }
 
         // A branch may be made until its ancestor is closed.
-        let mut closed = BTreeSet::new();
+        let mut closed = Arc::new(BTreeSet::new());
         while closed.len() < family.len() {
-            closed = family.into_keys().collect();
-            self.leaving.lock().extend(&closed);
+            closed = self.mark_leaving(family.into_keys().collect());
             join_all(closed.iter().map(|id| self.close_for_good(*id))).await;
-            family = self.read_family(closed.clone(), to, translate).await?;
+            family = self.read_family(BTreeSet::clone(&closed), to, translate).await?;
         }
 
         let existing = family.into_iter().filter_map(|(id, newest)| Some((id, newest?)));
         let puts = Vec::from_iter(existing.map(|(id, newest)| {
             async move { self.put_owner(id, newest, to, translate).await.map(|()| id) }.boxed()
         }));
-        let given = stream::iter(puts).buffer_unordered(MANIFESTS_AT_ONCE).try_collect().await?;
-        self.leaving.lock().retain(|id| !closed.contains(id));
-        Ok(given)
+        stream::iter(puts).buffer_unordered(MANIFESTS_AT_ONCE).try_collect().await
+    }
+
+    /// Keeps timelines from being opened until the result is dropped. From then on their manifests
+    /// decide again, also after a call that came too late and was refused.
+    fn mark_leaving(&self, ids: BTreeSet<TimelineId>) -> Arc<BTreeSet<TimelineId>> {
+        let ids = Arc::new(ids);
+        let mut all = self.leaving.lock();
+        all.retain(|others| others.strong_count() > 0);
+        all.push(Arc::downgrade(&ids));
+        ids
     }
 
     /// Fails if a timeline is being handed over.
     pub(super) fn check_not_leaving(&self, id: TimelineId) -> Result<(), StorageError> {
-        if self.leaving.lock().contains(&id) {
+        if self.leaving.lock().iter().filter_map(Weak::upgrade).any(|ids| ids.contains(&id)) {
             let message = format!("timeline {id} is moving to another pageserver");
             return Err(StorageError::Unavailable(message.into()));
         }

@@ -1,7 +1,7 @@
 //! Timelines go to a pageserver with another number.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
 use layers::{Origin, Storage, StorageConfig, StorageError};
 use serde_json::{Value, json};
@@ -26,6 +26,15 @@ async fn a_family_moves_whole_wherever_the_store_fails() {
         let refuse = |_: &Value| Err(StorageError::Conflict("too late".into()));
         assert!(site.storage.hand_over(&[id(2)], NEXT, &refuse).await.is_err());
         assert_eq!(site.storage.open_ids().len(), 3, "a refused call closes nothing");
+
+        // This one finds out that it is late only after it has closed them.
+        let calls = AtomicU32::new(0);
+        let is_late = |old: &Value| {
+            if calls.fetch_add(1, Relaxed) < 3 { Ok(old.clone()) } else { refuse(old) }
+        };
+        assert!(site.storage.hand_over(&[id(2)], NEXT, &is_late).await.is_err());
+        assert_eq!(site.storage.open_ids(), []);
+        site.storage.open_timeline(id(3)).await.unwrap();
 
         // Only one branch is named, and one that was never made.
         let count = |before: &Value| Ok(json!(before.as_u64().unwrap_or_default() + 1));

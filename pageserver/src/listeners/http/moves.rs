@@ -44,6 +44,9 @@ pub async fn hand_over(
                 timelines.forget(&entry);
             }
         }
+        for id in outcome.iter().flatten() {
+            timelines.note_handed_over(*id).await;
+        }
         Ok(TimelineIds { timeline_ids: outcome.map_err(change_failed)? })
     };
     to_the_end(handing).await.map(Json)

@@ -58,7 +58,8 @@ pub fn run(gib: u64, options: &Large) {
     cluster.limit_caches(CACHE_MIB);
     let (pad, fillfactor) = if options.dense {
         (
-            "(SELECT string_agg(sha512(int8send(id * 128 + k)), '') FROM generate_series(1, 124) k)",
+            "(SELECT string_agg(sha512(int8send(id * 128 + k)), '') \
+             FROM generate_series(1, 124) k)",
             100,
         )
     } else {
