@@ -68,6 +68,9 @@ struct DumpOptions {
     /// Leave these tables empty.
     #[arg(long, value_name = "NAME,...", value_delimiter = ',', requires = "dump")]
     exclude_table_data: Vec<String>,
+    /// Do not repeat the dump for a GRANT on schemas. Then a swap that is undone goes unnoticed.
+    #[arg(long, requires = "dump")]
+    ignore_grants: bool,
     /// How many tables and indexes are worked on at once [default: the host's cores, from 2 to 4]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=64))]
     jobs: Option<u16>,
@@ -87,6 +90,7 @@ impl From<DumpOptions> for dump::Options {
                 tables: given.table,
                 exclude_tables: given.exclude_table,
                 exclude_rows: given.exclude_table_data,
+                ignore_grants: given.ignore_grants,
             },
             jobs: given.jobs,
             skip_unsupported: given.skip_unsupported,

@@ -100,7 +100,7 @@ pub struct Database {
     /// Its own name. A pooler may know it by another.
     pub name: String,
     /// Which of its parts are copied.
-    pub(crate) selection: Selection,
+    pub selection: Selection,
     /// The size that it will roughly have here.
     pub bytes: u64,
     /// Whether it has the extension pg_cron.

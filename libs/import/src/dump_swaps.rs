@@ -29,8 +29,10 @@ pub struct Schemas(BTreeMap<String, Schema>);
 /// What has happened to the schemas from which rows are copied.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Swaps {
-    /// The names of these lead to others, or may have for a time.
-    pub likely: Vec<String>,
+    /// The names of these lead to others.
+    pub replaced: Vec<String>,
+    /// These have had a `GRANT`, or were swapped and back, each with the schema beside it.
+    pub suspected: Vec<[String; 2]>,
     /// These have had a `GRANT`, unless they were swapped for one that was made and dropped since.
     pub possible: Vec<String>,
 }
@@ -70,11 +72,14 @@ impl Schemas {
             let Some(present) = now.0.get(name).filter(|_present| !copied.is_empty()) else {
                 continue;
             };
-            let is_partner = |(other, its): &(&String, &Schema)| {
+            let is_partner = |(other, its): &&(&String, &Schema)| {
                 *other != name && copied.iter().any(|table| its.tables.contains(*table))
             };
-            let is_likely = present.oid != own.oid || partners.iter().any(is_partner);
-            if is_likely { &mut swaps.likely } else { &mut swaps.possible }.push(name.clone());
+            match partners.iter().find(is_partner) {
+                _ if present.oid != own.oid => swaps.replaced.push(name.clone()),
+                Some((other, _)) => swaps.suspected.push([name.clone(), String::clone(other)]),
+                None => swaps.possible.push(name.clone()),
+            }
         }
         swaps
     }
@@ -95,13 +100,15 @@ mod tests {
         let found = |now| {
             let before = schemas("a11t b21t c31u");
             let swaps = before.find_swaps(&schemas(now), |schema, _| schema != "b");
-            [swaps.likely, swaps.possible].map(|names| names.concat())
+            [swaps.replaced, swaps.suspected.concat(), swaps.possible].map(|names| names.concat())
         };
-        assert_eq!(found("a11t b42t"), ["", ""], "neither has copied rows");
-        assert_eq!(found("a12t b21t c32u"), ["", "ac"], "grants");
-        assert_eq!(found("a42t b21t c31u"), ["a", ""], "it is replaced");
-        for undone in ["a12t b22t c31u", "a12t c31u", "a12t b21t c31u d42t"] {
-            assert_eq!(found(undone), ["a", ""], "{undone}");
+        assert_eq!(found("a11t b42t"), ["", "", ""], "neither has copied rows");
+        assert_eq!(found("a12t b21t c32u"), ["", "", "ac"], "grants");
+        assert_eq!(found("a42t b21t c31u"), ["a", "", ""], "it is replaced");
+        for (undone, pair) in
+            [("a12t b22t c31u", "ab"), ("a12t c31u", "ab"), ("a12t b21t c31u d42t", "ad")]
+        {
+            assert_eq!(found(undone), ["", pair, ""], "{undone}");
         }
     }
 }

@@ -38,7 +38,7 @@ impl Setup {
 
     /// Imports `project` without the rows of `log`, and runs the `migration` after the trial. There
     /// `{checked}` waits for the next check. Returns whether the import is done, and its messages.
-    fn import(&self, project: &str, jobs: &str, migration: &str) -> (bool, String) {
+    fn import(&self, project: &str, option: &str, migration: &str) -> (bool, String) {
         let Setup { source, cluster } = self;
         let log = source.path("log");
         let seen = std::fs::metadata(&log).expect("a log").len();
@@ -46,7 +46,7 @@ impl Setup {
         let migration = migration.replace("{checked}", &checks(2));
         let migration = format!("SET statement_timeout = '2min'; {}; {migration}", checks(1));
         let url = source.url();
-        let import = ["import", &url, "--project", project, "--dump", jobs];
+        let import = ["import", &url, "--project", project, "--dump", option];
         let output = std::thread::scope(|scope| {
             scope.spawn(|| source.sql(&migration));
             cluster.output(&[&import[..], &["--exclude-table-data=log"]].concat())
@@ -55,8 +55,8 @@ impl Setup {
     }
 
     /// The same for an import that must say these `words`, and end with the source's rows.
-    fn expect(&self, project: &str, jobs: &str, migration: &str, words: &str) {
-        let (is_done, said) = self.import(project, jobs, migration);
+    fn expect(&self, project: &str, option: &str, migration: &str, words: &str) {
+        let (is_done, said) = self.import(project, option, migration);
         assert!(is_done && said.contains(words), "{project}: {said}");
         let rows = "SELECT t.a, moods.*, prices.* FROM t, moods, live.prices";
         let copied = self.cluster.sql(&format!("{project}:main"), &format!("{rows}; TABLE log"));
@@ -95,11 +95,14 @@ fn a_migration_during_a_dump_costs_no_row_and_no_value() {
     let swap = "ALTER SCHEMA live RENAME TO aside; ALTER SCHEMA former RENAME TO live;
         ALTER SCHEMA aside RENAME TO former";
     let undo = format!("LOCK pg_largeobject; {{checked}}; CALL await_waiter(); {swap}; {swap}");
-    setup.expect("undone", "--jobs=2", &undo, "has changed the schema former during");
+    setup.expect("undone", "--jobs=2", &undo, "schemas former and live may have been swapped");
 
     let grant = "LOCK pg_largeobject; {checked}; CALL await_waiter();
         GRANT USAGE ON SCHEMA live TO mover";
     setup.expect("granted", "--jobs=2", grant, "may be empty here: live");
+    let (is_done, said) =
+        setup.import("ignored", "--ignore-grants", &grant.replace("live", "live, former"));
+    assert!(is_done && !said.contains("swapped"), "{said}");
 }
 
 #[test]

@@ -117,11 +117,16 @@ enum Change {
     Unlocked(String),
     /// At some time, since the role has no connection to spare for a closer look.
     Unwatched(String),
+    /// Two schemas, which may only have had a `GRANT`.
+    Suspected(String),
 }
 
 impl Change {
     fn name(&self) -> &str {
-        let (Change::AtStart(name) | Change::Unlocked(name) | Change::Unwatched(name)) = self;
+        let (Change::AtStart(name)
+        | Change::Unlocked(name)
+        | Change::Unwatched(name)
+        | Change::Suspected(name)) = self;
         name
     }
 
@@ -134,6 +139,11 @@ impl Change {
             Change::Unlocked(name) => format!(
                 "the source has changed {name} during the dump, which can spoil that. Let such a \
                  migration wait until the dump has ended, or leave that out"
+            ),
+            Change::Suspected(names) => format!(
+                "the schemas {names} may have been swapped and back during the dump, which mixes \
+                 up their tables. A GRANT on them looks the same: let that wait until the dump has \
+                 ended, or give --ignore-grants"
             ),
             Change::Unwatched(name) => format!(
                 "the source has changed {name}, which may have spoilt the dump. Raise the role's \
@@ -176,23 +186,28 @@ async fn find_change(
             return Ok(None);
         }
     };
-    let Swaps { likely, possible } = watcher.find_swaps(before).await?;
+    let Swaps { replaced, suspected, possible } = watcher.find_swaps(before).await?;
     let other = if is_watched {
         watcher.end_with_unlocked(before).await?.map(Change::Unlocked)
     } else {
         watcher.end(before).await?.map(Change::Unwatched)
     };
-    let change =
-        likely.first().map(|name| Change::Unlocked(format!("the schema {name}"))).or(other);
-    // Some sources repeat their grants all day, so that must not repeat the dump.
-    if change.is_none() && !possible.is_empty() {
+    let certain = replaced.first().map(|name| Change::Unlocked(format!("the schema {name}")));
+    let certain = certain.or(other);
+    if certain.is_some() || database.selection.ignore_grants {
+        return Ok(certain);
+    }
+    if let Some(schemas) = suspected.first() {
+        return Ok(Some(Change::Suspected(schemas.join(" and "))));
+    }
+    if !possible.is_empty() {
         warn(printable(&format!(
             "these schemas have had a GRANT during the dump, which is harmless. If instead they \
              were swapped for new ones and back, their tables may be empty here: {:.1000}",
             possible.join(", ")
         )));
     }
-    Ok(change)
+    Ok(None)
 }
 
 /// Waits until the dump has written something, or has ended.
