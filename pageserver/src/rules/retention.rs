@@ -99,8 +99,9 @@ impl Retention {
         }
         self.moved_with = Some(number);
         for mark in &mut self.marks {
-            let elapsed = own.saturating_sub(mark.age).saturating_sub(HAND_OVER_SECONDS);
-            mark.age = next.saturating_sub(elapsed);
+            // A move that has waited for the object store also finds marks from after `own`.
+            let latest = next.saturating_add(HAND_OVER_SECONDS);
+            mark.age = latest.saturating_add(mark.age).saturating_sub(own);
         }
         Ok(())
     }
@@ -321,5 +322,9 @@ mod tests {
             assert_eq!(retention.next_due(next, 3000), Some(next + left));
             assert_eq!(retention.hand_over(5, next, 0), Err(7));
         }
+
+        let mut late = Retention::of_branch(None, birth);
+        assert_eq!(late.hand_over(7, 1000, 10), Ok(()), "the mark is made 4000 seconds later");
+        assert_eq!(late.next_due(4070, 3000), Some(4070 + 3001));
     }
 }

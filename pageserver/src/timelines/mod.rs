@@ -268,8 +268,8 @@ impl Timelines {
         Ok(found?)
     }
 
-    /// Drops what this process remembers of a timeline that another pageserver has now.
-    pub async fn note_handed_over(&self, id: TimelineId) {
+    /// Drops what this process remembers of a timeline that goes to or comes from another one.
+    pub async fn note_moved(&self, id: TimelineId) {
         self.not_deleted().remove(&id);
         self.context.replication_slots.remove_copy(id).await;
     }

@@ -39,6 +39,11 @@ impl Storage {
         to: PageserverId,
         translate: Translation<'_>,
     ) -> Result<Vec<TimelineId>, StorageError> {
+        // It would close timelines that it could not open again.
+        if self.context.config.is_offline {
+            let message = "the pageserver runs without the object store, so nothing can move";
+            return Err(StorageError::Unavailable(message.into()));
+        }
         let mut family = self.read_family(ids.iter().copied().collect(), to, translate).await?;
         // The next owner then has next to no WAL to read again.
         let open = Vec::from_iter(family.keys().filter_map(|id| self.open_one(*id)));
@@ -143,6 +148,10 @@ impl Storage {
         let mut manifests =
             ManifestSequence::resume(bucket, self.context.prefix(id), newest, false);
         manifests.prepare(content)?;
+        // This put may land after the call has failed and the timeline is open here again.
+        if let Some(nonce) = manifests.attaching_nonce() {
+            self.context.note_attempt(nonce);
+        }
         if let Outcome::Refused { number } = manifests.put().await? {
             // The last put of the timeline that was closed may land late.
             let message = format!("manifest {number} of timeline {id} was written meanwhile");

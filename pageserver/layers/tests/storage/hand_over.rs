@@ -12,6 +12,16 @@ use crate::support::{Append, Site, config, delta, id, read};
 const NEXT: PageserverId = PageserverId(1);
 
 #[tokio::test(start_paused = true)]
+async fn a_pageserver_that_is_offline_hands_nothing_over() {
+    let (site, root) = Site::new().await;
+    let dir = tempfile::tempdir().unwrap();
+    let config = StorageConfig { is_offline: true, ..config(dir.path()) };
+    let offline = Storage::open(config, site.bucket.clone(), Arc::new(Append)).await.unwrap();
+    let outcome = offline.hand_over(&[root.id()], NEXT, &|same| Ok(same.clone())).await;
+    assert!(matches!(outcome, Err(StorageError::Unavailable(_))), "{outcome:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_family_moves_whole_wherever_the_store_fails() {
     for puts in 0..12 {
         let (site, root) = Site::new().await;

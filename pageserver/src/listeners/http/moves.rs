@@ -45,7 +45,7 @@ pub async fn hand_over(
             }
         }
         for id in outcome.iter().flatten() {
-            timelines.note_handed_over(*id).await;
+            timelines.note_moved(*id).await;
         }
         Ok(TimelineIds { timeline_ids: outcome.map_err(change_failed)? })
     };
@@ -61,6 +61,10 @@ pub async fn take_over(
     State(AppState(timelines)): State<AppState>,
     Json(all): Json<TimelineIds>,
 ) -> Answer<TimelineIds> {
+    // A compute that knocked after an earlier move has had slots copied, which are stale by now.
+    for id in &all.timeline_ids {
+        timelines.note_moved(*id).await;
+    }
     let agenda = &timelines.context.agenda;
     let notes = Vec::from_iter(all.timeline_ids.iter().map(|id| agenda.begin_work(*id).boxed()));
     let noting = stream::iter(notes).buffer_unordered(NOTES_AT_ONCE).try_collect::<()>();
