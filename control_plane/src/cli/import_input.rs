@@ -13,7 +13,7 @@ use crate::cli::operations::files::ImportFiles;
 use crate::cli::operations::watch::recipe_of;
 use crate::cli::{Session, size, source_server};
 
-const ONLY_DUMPS: &str = "--jobs and --skip-unsupported need --dump, or a dump's file";
+const ONLY_DUMPS: &str = "the options for dumps, such as --jobs, need --dump, or a dump's file";
 
 /// What is imported, and how.
 #[derive(Args)]
