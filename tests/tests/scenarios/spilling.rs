@@ -124,6 +124,8 @@ fn temporary_tables_spill_and_their_objects_go_after_a_crash_or_a_restore() {
 #[test]
 fn an_index_of_twice_the_disks_size_is_built() {
     let short = Short::start();
+    // The index is logged faster than its WAL is archived, so the build may have to wait.
+    short.cluster.expect_errors(&["It can continue once WAL is archived"]);
     short.sql(
         "CREATE TABLE t AS SELECT generate_series(1, 850000) i;
          CREATE FUNCTION keys(int) RETURNS text[] IMMUTABLE LANGUAGE plpgsql AS $$BEGIN
