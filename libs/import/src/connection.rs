@@ -17,6 +17,8 @@
 //! we hang up. So it stays open, and for ten minutes no other login of its kind is tried.
 //!
 //! `pg_dump` makes its own connections: one more than it has jobs, with a share lock on each table.
+//! One of ours is open beside them until it has seen that the dump has its locks.
+//!
 //! The scenario `source_bounds` watches a source, and `docs/import.md` promises the same bound.
 
 use std::cmp::Reverse;

@@ -200,12 +200,14 @@ fn a_refresh_counts_as_a_second_copy_and_leaves_no_slot_if_it_is_cancelled() {
 }
 
 #[test]
-fn a_dump_takes_one_connection_more_than_it_has_jobs_and_only_share_locks() {
+fn a_dump_takes_two_connections_more_than_it_has_jobs_and_only_share_locks() {
     let source = Source::new(SETTINGS);
     source.sql("GRANT pg_read_all_data TO mover");
     let cluster = Cluster::start(&[]);
     let watcher = Session::start(&source, "app", "watcher", WATCH_DUMP);
-    within(&source, [0, 4], || {
+    // Slow logins make the jobs overlap, though they have little to do.
+    set(&source, "post_auth_delay = 1");
+    within(&source, [0, 5], || {
         cluster.varve(&["import", &source.url(), "--project", "prod", "--dump", "--jobs=3"]);
         await_nothing_left(&source);
     });
