@@ -20,7 +20,7 @@ use wire::client::Client;
 use crate::connection::{self, row, rows};
 use crate::dump_selection::{Extent, Relation};
 use crate::dump_survey::{Database, read_contents};
-use crate::dump_swaps::{Schemas, Swaps};
+use crate::dump_swaps::Schemas;
 use crate::session;
 
 /// Each relation and each enum, with what its name leads to, and its kind.
@@ -34,7 +34,8 @@ UNION ALL
 SELECT nspname, typname, t.oid::text, 'e'
 FROM pg_type t JOIN pg_namespace n ON n.oid = typnamespace WHERE typtype = 'e'";
 /// The objects that no dump locks, each with a key, a state and a name: the values of enums,
-/// composite types, and the tables with the configuration of extensions.
+/// composite types, sequences, and the tables with the configuration of extensions. A table's row
+/// type gets a new version when the table is renamed, and none from a `GRANT`.
 const UNLOCKED: &str = "\
 SELECT concat('value ', e.oid), e.xmin::text, nspname, typname
 FROM pg_enum e JOIN pg_type t ON t.oid = enumtypid JOIN pg_namespace n ON n.oid = typnamespace
@@ -44,9 +45,17 @@ SELECT concat('type ', c.oid),
     nspname, relname
 FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace WHERE relkind = 'c'
 UNION ALL
-SELECT format('table %I.%I', nspname, relname), relfilenode::text, nspname, relname
+SELECT format('sequence %I.%I', nspname, relname), c.oid::text, nspname, relname
 FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
-WHERE relkind = 'r' AND c.oid IN (SELECT unnest(extconfig) FROM pg_extension)";
+WHERE relkind = 'S' AND relpersistence <> 't'
+UNION ALL
+SELECT format('table %I.%I', nspname, relname), concat(relfilenode, ' ', t.xmin,
+    ARRAY(SELECT concat(attname, ' ', atttypid) FROM pg_attribute
+          WHERE attrelid = c.oid AND attnum > 0 ORDER BY attnum)), nspname, relname
+FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace JOIN pg_type t ON t.oid = reltype
+WHERE relkind IN ('r', 'p') AND c.oid IN (SELECT unnest(extconfig) FROM pg_extension)";
+/// How the key of a table begins there.
+const TABLE_KEY: &str = "table ";
 /// The tables that a dump has locked, which are those that it has. None is, once it has ended.
 const LOCKED: &str = "\
 SELECT DISTINCT nspname, relname
@@ -66,10 +75,28 @@ const RESUME_DELAY: Duration = Duration::from_millis(200);
 
 /// The schema and the name of an object.
 type Name = [String; 2];
-/// The answer to [`UNLOCKED`].
-type Unlocked = BTreeMap<String, (String, Name)>;
+
+/// What no dump locks, at one moment.
+#[derive(Default)]
+struct Unlocked {
+    /// The answer to [`UNLOCKED`].
+    objects: BTreeMap<String, (String, Name)>,
+    schemas: Schemas,
+}
+
+/// Something that has changed on the source and may spoil the dump, with its name.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Change {
+    /// An object that the dump locks, and so could change only before that.
+    Lockable(String),
+    /// An object on which the dump has no lock.
+    Unlocked(String),
+    /// A schema that has had a `GRANT`, or was swapped and back.
+    Updated(String),
+}
 
 /// A database's schema at one moment.
+#[derive(Default)]
 pub struct Schema {
     /// What `pg_dump` is to leave out.
     pub options: Vec<String>,
@@ -79,8 +106,11 @@ pub struct Schema {
     left_out: BTreeSet<Name>,
     /// The answer to [`OBJECTS`], without the relations that are part of an extension.
     objects: BTreeMap<Name, String>,
+    /// The schemas from which rows are copied.
+    with_rows: BTreeSet<String>,
     unlocked: Unlocked,
-    schemas: Schemas,
+    /// The user says that no swap of schemas is undone.
+    ignores_grants: bool,
 }
 
 /// A session beside a dump.
@@ -104,45 +134,79 @@ impl Schema {
         let left_out = BTreeSet::from_iter(left_out.map(name_of));
         let skipped = contents.schemas.iter().filter(|name| !selection.takes_schema(name));
 
-        let objects = rows(client, OBJECTS).await?.into_iter();
-        let objects = objects.filter_map(|[schema, name, state, kind]| {
+        let mut objects = BTreeMap::new();
+        let mut with_rows = BTreeSet::new();
+        for [schema, name, state, kind] in rows(client, OBJECTS).await? {
             let name = [schema, name];
-            (kind == "e" || dumpable.contains(&name)).then_some((name, state))
-        });
+            if kind == "e" || dumpable.contains(&name) {
+                if (kind == "r" || kind == "S") && !left_out.contains(&name) {
+                    with_rows.insert(name[0].clone());
+                }
+                objects.insert(name, state);
+            }
+        }
         Ok(Schema {
             options: selection.options(&contents),
             skipped: skipped.cloned().collect(),
             left_out,
-            objects: objects.collect(),
-            unlocked: read_unlocked(client).await?,
-            schemas: Schemas::read(client).await?,
+            objects,
+            with_rows,
+            unlocked: Unlocked::read(client).await?,
+            ignores_grants: selection.ignore_grants,
         })
     }
 
+    /// The change until `now` that says best what has happened: a swap of schemas looks like a
+    /// change of all their tables too. `locked` is the answer to [`LOCKED`].
+    fn find_change(&self, now: &Schema, locked: &BTreeSet<Name>) -> Option<Change> {
+        let lockable = || Some(Change::Lockable(self.find_lockable(now, locked)?.join(".")));
+        let unlocked = self.find_unlocked(&now.unlocked);
+        unlocked.or_else(lockable).or_else(|| self.find_updated(&now.unlocked))
+    }
+
     /// A copied object that has changed or is gone `now`, or a new one that should have been left
-    /// out. `locked` is the answer to [`LOCKED`].
-    fn find_changed<'a>(&'a self, now: &'a Schema, locked: &BTreeSet<Name>) -> Option<&'a Name> {
+    /// out.
+    fn find_lockable<'a>(&'a self, now: &'a Schema, locked: &BTreeSet<Name>) -> Option<&'a Name> {
         let copied = self.objects.iter().filter(|(name, _)| !self.left_out.contains(*name));
         let changed = copied.filter(|(name, state)| now.objects.get(*name) != Some(state));
         let new = now.left_out.difference(&self.left_out);
         let new = new.filter(|name| locked.is_empty() || locked.contains(*name));
         let mut all = changed.map(|(name, _)| name).chain(new);
-        all.find(|name| !self.skipped.contains(&name[0])).or(self.find_unlocked(&now.unlocked))
+        all.find(|name| !self.skipped.contains(&name[0]))
     }
 
-    /// A copied object without a lock that has another state `now`. If the dump has needed one that
-    /// is gone, it has failed.
-    fn find_unlocked(&self, now: &Unlocked) -> Option<&Name> {
-        let has_changed = |key, state| now.get(key).is_some_and(|(present, _)| present != state);
-        let changed = self.unlocked.iter().filter(|(key, (state, _))| has_changed(*key, state));
-        let mut names = changed.map(|(_, (_, name))| name);
-        names.find(|name| !self.skipped.contains(&name[0]) && !self.left_out.contains(*name))
+    /// A copied object without a lock that has another state `now`. If the dump has needed one
+    /// that is gone, it has failed. But a table that has left the list may only have been replaced.
+    fn find_unlocked(&self, now: &Unlocked) -> Option<Change> {
+        if let Some(name) = self.unlocked.schemas.find_replaced(&now.schemas, &self.with_rows) {
+            return Some(Change::Unlocked(format!("the schema {name}")));
+        }
+        let has_changed = |key: &String, state| match now.objects.get(key) {
+            Some((present, _)) => present != state,
+            None => key.starts_with(TABLE_KEY),
+        };
+        let objects = self.unlocked.objects.iter();
+        let changed = objects.filter(|(key, (state, _))| has_changed(key, state));
+        let name = changed.map(|(_, (_, name))| name).find(|name| self.is_copied(name))?;
+        Some(Change::Unlocked(name.join(".")))
+    }
+
+    fn find_updated(&self, now: &Unlocked) -> Option<Change> {
+        let name = self.unlocked.schemas.find_updated(&now.schemas, &self.with_rows);
+        name.filter(|_name| !self.ignores_grants).map(|name| Change::Updated(name.into()))
+    }
+
+    fn is_copied(&self, name: &Name) -> bool {
+        !self.skipped.contains(&name[0]) && !self.left_out.contains(name)
     }
 }
 
-async fn read_unlocked(client: &mut Client) -> anyhow::Result<Unlocked> {
-    let all = rows(client, UNLOCKED).await?.into_iter();
-    Ok(all.map(|[key, state, schema, name]| (key, (state, [schema, name]))).collect())
+impl Unlocked {
+    async fn read(client: &mut Client) -> anyhow::Result<Unlocked> {
+        let all = rows(client, UNLOCKED).await?.into_iter();
+        let objects = all.map(|[key, state, schema, name]| (key, (state, [schema, name])));
+        Ok(Unlocked { objects: objects.collect(), schemas: Schemas::read(client).await? })
+    }
 }
 
 /// Reads the schema just before a dump. There is no watcher if the role has only one connection.
@@ -169,29 +233,20 @@ pub async fn resume(database: &Database) -> anyhow::Result<Watcher<'_>> {
 }
 
 impl Watcher<'_> {
-    /// Compares the schemas with those `before` the dump.
-    pub async fn find_swaps(&mut self, before: &Schema) -> anyhow::Result<Swaps> {
-        let is_copied = |schema: &str, table: &str| {
-            let name = [schema.to_owned(), table.to_owned()];
-            before.objects.contains_key(&name) && !before.left_out.contains(&name)
-        };
-        Ok(before.schemas.find_swaps(&Schemas::read(&mut self.0).await?, is_copied))
-    }
-
-    /// Ends the session, once the dump has its locks. Returns an object that has changed since the
-    /// schema was as `before`.
-    pub async fn end(mut self, before: &Schema) -> anyhow::Result<Option<String>> {
+    /// Ends the session, once the dump has its locks. Returns a change since the schema was as
+    /// `before`.
+    pub async fn end(mut self, before: &Schema) -> anyhow::Result<Option<Change>> {
         let now = Schema::read(&mut self.0, self.1).await?;
         let locked = BTreeSet::from_iter(rows(&mut self.0, LOCKED).await?);
         connection::close(self.0).await;
-        Ok(before.find_changed(&now, &locked).map(|name| name.join(".")))
+        Ok(before.find_change(&now, &locked))
     }
 
     /// The same for the objects without a lock, if the others were found unchanged at the start.
-    pub async fn end_with_unlocked(mut self, before: &Schema) -> anyhow::Result<Option<String>> {
-        let now = read_unlocked(&mut self.0).await?;
+    pub async fn end_with_unlocked(mut self, before: &Schema) -> anyhow::Result<Option<Change>> {
+        let now = Unlocked::read(&mut self.0).await?;
         connection::close(self.0).await;
-        Ok(before.find_unlocked(&now).map(|name| name.join(".")))
+        Ok(before.find_unlocked(&now).or_else(|| before.find_updated(&now)))
     }
 }
 
@@ -204,24 +259,35 @@ mod tests {
         let object = |word: &str| (["s".to_owned(), word[..1].into()], word[1..].to_owned());
         let objects = BTreeMap::from_iter(words.split(' ').map(object));
         let left_out = objects.keys().filter(|name| name[1].as_str() < "a").cloned().collect();
-        let (options, skipped, unlocked, schemas) = Default::default();
-        Schema { options, skipped, left_out, objects, unlocked, schemas }
+        Schema { left_out, objects, with_rows: ["s".into()].into(), ..Schema::default() }
     }
 
     #[test]
     fn only_what_can_spoil_the_dump_counts() {
         let before = schema("a1 b1 X1");
         let changed =
-            |now| before.find_changed(&schema(now), &[].into()).map(|name| name[1].clone());
+            |now| before.find_lockable(&schema(now), &[].into()).map(|name| name[1].clone());
         assert_eq!(["a1 b1 c1 X2", "a1 b1"].map(changed), [None, None]);
         let found = ["a1 b2 X1", "b1 X1", "a1 b1 X1 Y1"].map(|now| changed(now).unwrap());
         assert_eq!(found, ["b", "a", "Y"]);
 
         let with_new = schema("a1 b1 X1 Y1");
         let locked = |words| schema(words).objects.into_keys().collect();
-        assert!(before.find_changed(&with_new, &locked("a b")).is_none(), "it came too late");
-        assert!(before.find_changed(&with_new, &locked("a b Y")).is_some());
+        assert!(before.find_lockable(&with_new, &locked("a b")).is_none(), "it came too late");
+        assert!(before.find_lockable(&with_new, &locked("a b Y")).is_some());
         let skipping = Schema { skipped: ["s".into()].into(), ..schema("a1") };
-        assert!(skipping.find_changed(&schema("Y1"), &[].into()).is_none());
+        assert!(skipping.find_lockable(&schema("Y1"), &[].into()).is_none());
+    }
+
+    #[test]
+    fn a_swap_is_named_in_place_of_its_tables_and_a_grant_comes_last() {
+        let state = |tables, schemas| {
+            let unlocked = Unlocked { schemas: Schemas::of(schemas), ..Unlocked::default() };
+            Schema { unlocked, ..schema(tables) }
+        };
+        let found = |now| state("a1", "s11").find_change(&now, &[].into());
+        assert_eq!(found(state("a2", "s22")), Some(Change::Unlocked("the schema s".into())));
+        assert_eq!(found(state("a2", "s12")), Some(Change::Lockable("s.a".into())));
+        assert_eq!(found(state("a1", "s12")), Some(Change::Updated("s".into())));
     }
 }

@@ -31,7 +31,11 @@ struct Setup {
 
 impl Setup {
     fn new() -> Setup {
-        let source = Source::new("log_statement = all");
+        Setup::with("")
+    }
+
+    fn with(settings: &str) -> Setup {
+        let source = Source::new(&format!("log_statement = all\n{settings}"));
         source.sql(&format!("{PROCEDURES}; {TABLES}"));
         Setup { source, cluster: Cluster::start(&[]) }
     }
@@ -95,14 +99,37 @@ fn a_migration_during_a_dump_costs_no_row_and_no_value() {
     let swap = "ALTER SCHEMA live RENAME TO aside; ALTER SCHEMA former RENAME TO live;
         ALTER SCHEMA aside RENAME TO former";
     let undo = format!("LOCK pg_largeobject; {{checked}}; CALL await_waiter(); {swap}; {swap}");
-    setup.expect("undone", "--jobs=2", &undo, "schemas former and live may have been swapped");
+    setup.expect("undone", "--jobs=2", &undo, "the schema former has had a GRANT");
 
+    // Nothing is left of the other schema when the dump ends.
+    let briefly = "LOCK pg_largeobject; {checked}; CALL await_waiter();
+        ALTER SCHEMA live RENAME TO aside; CREATE SCHEMA live; DROP SCHEMA live;
+        ALTER SCHEMA aside RENAME TO live";
+    setup.expect("briefly", "--jobs=2", briefly, "the schema live has had a GRANT");
     let grant = "LOCK pg_largeobject; {checked}; CALL await_waiter();
         GRANT USAGE ON SCHEMA live TO mover";
-    setup.expect("granted", "--jobs=2", grant, "may be empty here: live");
-    let (is_done, said) =
-        setup.import("ignored", "--ignore-grants", &grant.replace("live", "live, former"));
+    let (is_done, said) = setup.import("ignored", "--ignore-grants", grant);
     assert!(is_done && !said.contains("swapped"), "{said}");
+}
+
+#[test]
+fn a_dump_watches_the_tables_of_a_real_pg_cron() {
+    let setup = Setup::with("shared_preload_libraries = pg_cron\ncron.database_name = app");
+    setup.source.sql("CREATE EXTENSION pg_cron; ALTER ROLE mover BYPASSRLS");
+    // The dump reads the jobs before their runs.
+    let wait = "LOCK cron.job; CALL await_waiter(); SET search_path = cron";
+    let rename = "ALTER TABLE job_run_details RENAME TO aside";
+    let words = "has changed cron.job_run_details during";
+
+    let undo = format!("{wait}; {rename}; ALTER TABLE aside RENAME TO job_run_details");
+    setup.expect("undone", "--jobs=1", &undo, words);
+    let alter = format!("{wait}; ALTER TABLE job_run_details DROP status, ADD status text");
+    setup.expect("altered", "--jobs=1", &alter, words);
+
+    // The next attempt fails, since the extension makes a table of that name here.
+    let replace = format!("{wait}; {rename}; CREATE TABLE job_run_details (LIKE aside)");
+    let (is_done, said) = setup.import("replaced", "--jobs=1", &replace);
+    assert!(!is_done && said.contains(words), "{said}");
 }
 
 #[test]
@@ -121,6 +148,12 @@ fn a_dump_copes_with_a_deadlock_a_renamed_choice_and_a_single_connection() {
     let (is_done, said) = setup.import("extension", "--jobs=1", truncate);
     assert!(is_done && !said.contains("has changed"), "{said}");
     setup.source.sql("DROP SCHEMA reports, former CASCADE");
+
+    // Renaming the first sequence locks it, and the dump reads the second after it.
+    setup.source.sql("CREATE SEQUENCE a; CREATE SEQUENCE b");
+    let replace = "ALTER SEQUENCE a RENAME TO c; ALTER SEQUENCE c RENAME TO a; CALL await_waiter();
+        ALTER SEQUENCE b RENAME TO c; CREATE SEQUENCE b";
+    setup.expect("sequence", "--jobs=1", replace, "has changed public.b during");
 
     let (is_done, said) = setup.import("renamed", "--jobs=2", "ALTER TABLE log RENAME TO former");
     assert!(!is_done && said.contains("no longer has the table 'log'"), "{said}");

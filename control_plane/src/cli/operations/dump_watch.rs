@@ -7,9 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
-use import::dump_migrations::{self, Schema, Watcher};
+use import::dump_migrations::{self, Change, Schema, Watcher};
 use import::dump_survey::Database;
-use import::dump_swaps::Swaps;
 use tokio::time::sleep;
 
 use super::worker::Temporary;
@@ -80,6 +79,7 @@ pub fn watch<T>(
     let beginning = Box::pin(dump_migrations::begin(database));
     let (schema, watcher) = runtime.block_on(interrupt::wait(beginning))??;
 
+    let is_watched = watcher.is_some();
     let signals = Arc::new(Signals::default());
     let watch = || {
         let finding = Box::pin(find_change(database, (&schema, watcher), with_rows, &signals));
@@ -97,59 +97,38 @@ pub fn watch<T>(
 
     interrupt::check()?;
     let message = match (found, outcome) {
-        (Ok(Some(change)), _) if signals.is_spoilt() => printable(&change.explain()),
+        (Ok(Some(change)), _) if signals.is_spoilt() => printable(&explain(&change, is_watched)),
         (Err(error), _) if signals.is_spoilt() => {
             format!("the source's tables cannot be checked: {error:#}")
         }
-        (Ok(Some(change)), Err(error)) => {
-            format!("{error}\nThe source has changed {} meanwhile", printable(change.name()))
+        (Ok(Some(Change::Lockable(name) | Change::Unlocked(name))), Err(error)) => {
+            format!("{error}\nThe source has changed {} meanwhile", printable(&name))
         }
         (_, outcome) => return outcome,
     };
     bail!(Temporary(message))
 }
 
-/// The name of an object that has changed on the source, by what can be said about it.
-enum Change {
-    /// Before the dump had its locks.
-    AtStart(String),
-    /// At any time during the dump, which has no lock on it.
-    Unlocked(String),
-    /// At some time, since the role has no connection to spare for a closer look.
-    Unwatched(String),
-    /// Two schemas, which may only have had a `GRANT`.
-    Suspected(String),
-}
-
-impl Change {
-    fn name(&self) -> &str {
-        let (Change::AtStart(name)
-        | Change::Unlocked(name)
-        | Change::Unwatched(name)
-        | Change::Suspected(name)) = self;
-        name
-    }
-
-    fn explain(&self) -> String {
-        match self {
-            Change::AtStart(name) => format!(
-                "the source has changed {name} just as the dump began, which can spoil that. If it \
-                 keeps doing so, leave that out, or the rows of a table with --exclude-table-data"
-            ),
-            Change::Unlocked(name) => format!(
-                "the source has changed {name} during the dump, which can spoil that. Let such a \
-                 migration wait until the dump has ended, or leave that out"
-            ),
-            Change::Suspected(names) => format!(
-                "the schemas {names} may have been swapped and back during the dump, which mixes \
-                 up their tables. A GRANT on them looks the same: let that wait until the dump has \
-                 ended, or give --ignore-grants"
-            ),
-            Change::Unwatched(name) => format!(
-                "the source has changed {name}, which may have spoilt the dump. Raise the role's \
-                 CONNECTION LIMIT to 2, so that Varve can see whether that was too early"
-            ),
-        }
+/// Unless the dump `is_watched`, the role had no connection to spare for a look at its start.
+fn explain(change: &Change, is_watched: bool) -> String {
+    match change {
+        Change::Lockable(name) if is_watched => format!(
+            "the source has changed {name} just as the dump began, which can spoil that. If it \
+             keeps doing so, leave that out, or the rows of a table with --exclude-table-data"
+        ),
+        Change::Lockable(name) => format!(
+            "the source has changed {name}, which may have spoilt the dump. Raise the role's \
+             CONNECTION LIMIT to 2, so that Varve can see whether that was too early"
+        ),
+        Change::Unlocked(name) => format!(
+            "the source has changed {name} during the dump, which can spoil that. Let such a \
+             migration wait until the dump has ended, or leave that out"
+        ),
+        Change::Updated(name) => format!(
+            "the schema {name} has had a GRANT, a REVOKE or a new owner during the dump, or it was \
+             swapped for another and back, which spoils the dump. If your source swaps no \
+             schemas, give --ignore-grants"
+        ),
     }
 }
 
@@ -163,9 +142,9 @@ async fn find_change(
     await_output(signals).await;
     let is_watched = watcher.is_some();
     if let Some(watcher) = watcher
-        && let Some(name) = watcher.end(before).await?
+        && let Some(change) = watcher.end(before).await?
     {
-        return Ok(Some(Change::AtStart(name)));
+        return Ok(Some(change));
     }
     if !with_rows || !signals.has_written() {
         return Ok(None);
@@ -175,7 +154,7 @@ async fn find_change(
         sleep(END_POLL_INTERVAL).await;
     }
     // A password may have expired by now, as the tokens of managed services do within minutes.
-    let mut watcher = match dump_migrations::resume(database).await {
+    let watcher = match dump_migrations::resume(database).await {
         Ok(watcher) => watcher,
         Err(error) => {
             let what = if is_watched { "schemas or types" } else { "any object" };
@@ -186,28 +165,7 @@ async fn find_change(
             return Ok(None);
         }
     };
-    let Swaps { replaced, suspected, possible } = watcher.find_swaps(before).await?;
-    let other = if is_watched {
-        watcher.end_with_unlocked(before).await?.map(Change::Unlocked)
-    } else {
-        watcher.end(before).await?.map(Change::Unwatched)
-    };
-    let certain = replaced.first().map(|name| Change::Unlocked(format!("the schema {name}")));
-    let certain = certain.or(other);
-    if certain.is_some() || database.selection.ignore_grants {
-        return Ok(certain);
-    }
-    if let Some(schemas) = suspected.first() {
-        return Ok(Some(Change::Suspected(schemas.join(" and "))));
-    }
-    if !possible.is_empty() {
-        warn(printable(&format!(
-            "these schemas have had a GRANT during the dump, which is harmless. If instead they \
-             were swapped for new ones and back, their tables may be empty here: {:.1000}",
-            possible.join(", ")
-        )));
-    }
-    Ok(None)
+    if is_watched { watcher.end_with_unlocked(before).await } else { watcher.end(before).await }
 }
 
 /// Waits until the dump has written something, or has ended.
