@@ -295,8 +295,8 @@ impl Catalog {
         self.cancel_operation(|one| one.subject == copy, now);
         // The failure of one with options of its own says nothing about the next that is due.
         let parameters = &operation.parameters;
-        let has_options = !refresh::repeats_import(parameters) || !parameters["keep_as"].is_null();
-        if has_options || self.has_switched(operation) {
+        let has_options = ["keep_as", "add"].iter().any(|name| !parameters[name].is_null());
+        if has_options || !refresh::repeats_import(parameters) || self.has_switched(operation) {
             return;
         }
         let failure = operation.failure.clone();

@@ -4,7 +4,7 @@ use anyhow::ensure;
 use catalog::refresh::SERVER_KIND;
 use clap::Args;
 use control::imports::{Server, recipe};
-use control::refresh::NewRecipe;
+use control::refresh::{Additions, NewRecipe};
 use import::dump_selection::Selection;
 
 use crate::cli::operations::dump::{self, ImportDump};
@@ -44,7 +44,7 @@ pub struct Input {
 }
 
 /// Options of the import of a dump.
-#[derive(Args)]
+#[derive(Args, Default)]
 #[command(next_help_heading = "Options for a dump")]
 struct DumpOptions {
     /// Also copy these databases.
@@ -57,19 +57,19 @@ struct DumpOptions {
     #[arg(long, value_name = "NAME,...", value_delimiter = ',', requires = "dump")]
     schema: Vec<String>,
     /// Leave these schemas out.
-    #[arg(long, value_name = "NAME,...", value_delimiter = ',', requires = "dump")]
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
     exclude_schema: Vec<String>,
     /// Copy only these tables and views, each named as TABLE or SCHEMA.TABLE.
     #[arg(long, value_name = "NAME,...", value_delimiter = ',', requires = "dump")]
     table: Vec<String>,
     /// Leave these tables and views out.
-    #[arg(long, value_name = "NAME,...", value_delimiter = ',', requires = "dump")]
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
     exclude_table: Vec<String>,
     /// Leave these tables empty.
-    #[arg(long, value_name = "NAME,...", value_delimiter = ',', requires = "dump")]
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
     exclude_table_data: Vec<String>,
-    /// Do not repeat the dump for a GRANT on schemas. Then a swap that is undone goes unnoticed.
-    #[arg(long, requires = "dump")]
+    /// Do not repeat the dump for a GRANT on a schema. Then a swap that is undone goes unnoticed.
+    #[arg(long)]
     ignore_grants: bool,
     /// How many tables and indexes are worked on at once [default: the host's cores, from 2 to 4]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=64))]
@@ -98,6 +98,31 @@ impl From<DumpOptions> for dump::Options {
     }
 }
 
+/// The `options` of a dump as they are typed, with a space before each.
+pub fn in_words(options: &dump::Options) -> String {
+    let selection = &options.selection;
+    let lists = [
+        ("database", &options.databases),
+        ("schema", &selection.schemas),
+        ("exclude-schema", &selection.exclude_schemas),
+        ("table", &selection.tables),
+        ("exclude-table", &selection.exclude_tables),
+        ("exclude-table-data", &selection.exclude_rows),
+    ];
+    let switches = [
+        ("all-databases", options.all_databases),
+        ("ignore-grants", selection.ignore_grants),
+        ("skip-unsupported", options.skip_unsupported),
+    ];
+    let lists = lists.iter().filter(|(_, names)| !names.is_empty());
+    let switches = switches.iter().filter(|(_, is_given)| *is_given);
+    lists
+        .map(|(option, names)| format!(" --{option} {}", names.join(",")))
+        .chain(options.jobs.map(|jobs| format!(" --jobs {jobs}")))
+        .chain(switches.map(|(option, _)| format!(" --{option}")))
+        .collect()
+}
+
 /// The kinds of import.
 pub enum Method {
     /// A base backup of a running server.
@@ -111,9 +136,21 @@ pub enum Method {
 }
 
 impl Input {
-    /// Whether `--skip-unsupported` is given without a source, and so for that of the last copy.
-    pub fn skips_in_last_source(&self) -> bool {
-        self.source.is_none() && self.of_dump.skip_unsupported
+    /// Takes the options that are given without a source, and so for that of the last copy. The
+    /// second value is `--skip-unsupported`.
+    pub fn take_additions(&mut self) -> (Additions, bool) {
+        if self.source.is_some() {
+            return Default::default();
+        }
+        let given = std::mem::take(&mut self.of_dump);
+        let additions = Additions {
+            exclude_schemas: given.exclude_schema,
+            exclude_tables: given.exclude_table,
+            exclude_rows: given.exclude_table_data,
+            ignore_grants: given.ignore_grants,
+            jobs: given.jobs,
+        };
+        (additions, given.skip_unsupported)
     }
 
     /// `None` if no source was named.
@@ -121,7 +158,7 @@ impl Input {
         let Input { follow, lasting_slot, max_rate: rate, accept_collations, .. } = self;
         let options = dump::Options::from(self.of_dump);
         let Some(source) = &self.source else {
-            ensure!(options.jobs.is_none(), "--jobs needs the source, with all of its options");
+            ensure!(options.is_usual(), "the options for dumps need the source, as the first time");
             return Ok(None);
         };
 
@@ -140,7 +177,12 @@ impl Input {
         );
         let path = std::path::absolute(source)?;
         if dump_file::format_of(&path)?.is_some() {
-            let dump::Options { jobs, skip_unsupported, .. } = options;
+            let dump::Options { jobs, skip_unsupported, selection, .. } = options;
+            ensure!(
+                selection == Selection::default(),
+                "a dump file takes only --jobs and --skip-unsupported: choose its parts with \
+                 pg_dump's own options"
+            );
             return Ok(Some(Method::DumpFile(ImportDumpFile { path, jobs, skip_unsupported })));
         }
         ensure!(options.is_usual(), ONLY_DUMPS);

@@ -8,8 +8,9 @@ use control::imports::Server;
 use control::refresh::{Copying, RefreshInfo, Request, Schedule};
 use serde::Deserialize as _;
 
+use crate::cli::database_role::printable;
 use crate::cli::duration::{self, Choice};
-use crate::cli::import_input::Input;
+use crate::cli::import_input::{self, Input};
 use crate::cli::operations::watch::{self, Until};
 use crate::cli::{Options, Session, moment, print, print_json, project_path, warn};
 
@@ -39,19 +40,21 @@ pub struct Refresh {
 
 impl Refresh {
     /// Returns once `main` has the new copy.
-    pub fn run(self, options: &Options) -> anyhow::Result<()> {
+    pub fn run(mut self, options: &Options) -> anyhow::Result<()> {
         let project = options.project();
         ensure!(project != DEFAULT_PROJECT, "name the imported project with --project");
         let session = Session::open(options)?;
+        let (add, skip_unsupported) = self.input.take_additions();
+        let adds = skip_unsupported || !add.is_empty();
         if self.show {
+            ensure!(!adds, "--show makes no copy, so it takes no other option");
             return show(&session, project, options);
         }
-        let skip_unsupported = self.input.skips_in_last_source();
         let recipe = self.input.method()?.map(|method| method.into_recipe(&session));
         let (import, source) = recipe.transpose()?.unzip();
         if let Some(Choice(None)) = self.every {
             ensure!(
-                import.is_none() && self.keep_as.is_none() && !skip_unsupported,
+                import.is_none() && self.keep_as.is_none() && !adds,
                 "--every never makes no copy, so it takes no source and no other option"
             );
             let never = Schedule { every_seconds: None };
@@ -63,7 +66,8 @@ impl Refresh {
             warn("PGPASSWORD counts only if you name the source again");
         }
         let every_seconds = self.every.and_then(|choice| choice.0);
-        let request = Request { keep_as: self.keep_as, every_seconds, import, skip_unsupported };
+        let request =
+            Request { keep_as: self.keep_as, every_seconds, import, skip_unsupported, add };
         run(&session, project, (&request, source.flatten()), Until::of(self.no_wait), options)
     }
 }
@@ -104,6 +108,10 @@ pub fn show(session: &Session, project: &str, options: &Options) -> anyhow::Resu
 
     if let Some(time) = info.data_time {
         print(format_args!("'{project}' has the data of {}.", moment::in_words(time)))?;
+    }
+    if let Some(remembered) = info.dump_options {
+        let words = import_input::in_words(&serde_json::from_value(remembered)?);
+        print(printable(&format!("Each refresh is made with --dump{words}")))?;
     }
     if let Some(failure) = &info.failure {
         let time = moment::in_words(failure.at);

@@ -78,6 +78,14 @@ fn what_cannot_be_made_is_named_before_any_row_is_copied() {
         assert!(String::from_utf8_lossy(&found).contains(words), "{words}");
     }
 
+    // An option without a source is added to those of the last dump.
+    let shown = cluster.varve(&["refresh", "--project=direct", "--ignore-grants"]);
+    let all = "--exclude-schema auth --exclude-table-data log --jobs 1 --ignore-grants --skip-";
+    assert!(shown.contains(all), "{shown}");
+    assert_eq!(cluster.sql("direct:main", COUNTS), "50000|0|50000|1|t_pkey|||ours");
+
+    let (is_done, said) = import(&cluster, &[&archive, "--project", "file", "--exclude-table=t"]);
+    assert!(!is_done && said.contains("takes only --jobs"), "{said}");
     let (is_done, said) = import(&cluster, &[&archive, "--project", "file"]);
     assert!(!is_done && said.contains("made without a login: admin"), "{said}");
 

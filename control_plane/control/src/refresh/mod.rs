@@ -1,6 +1,7 @@
 //! Gives an imported project a new copy of its source. An operation's worker calls [`begin`], waits
 //! for the import, and calls [`switch::switch`]. `catalog::refresh_changes` has the crash story.
 
+mod additions;
 mod logins;
 mod written;
 
@@ -14,9 +15,10 @@ use catalog::{Catalog, CatalogError, branch_name};
 use jiff::Timestamp;
 use node::shared::state::SharedState;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::Value;
 use wire::http::{ApiError, ErrorCode};
 
+pub use self::additions::Additions;
 use self::written::Written;
 use crate::branches::retention_settings::check_seconds;
 use crate::branches::{age, branch_reconciler, followed};
@@ -39,6 +41,9 @@ pub struct Request {
     /// This and later copies leave out what cannot be made here. They must be dumps.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub skip_unsupported: bool,
+    /// Further options for this and later dumps.
+    #[serde(skip_serializing_if = "Additions::is_empty")]
+    pub add: Additions,
 }
 
 /// An import that reads the operation's source, if that has one.
@@ -74,6 +79,9 @@ pub struct RefreshInfo {
     pub project: String,
     /// The kind of import that a refresh repeats; absent if it has to be given a source.
     pub kind: Option<String>,
+    /// The `options` of that import, if it is a dump of a server that has any.
+    #[schema(value_type = Option<Object>)]
+    pub dump_options: Option<Value>,
     /// When the source had the data of `main`; absent after a promotion.
     #[schema(value_type = Option<String>)]
     pub data_time: Option<Timestamp>,
@@ -107,9 +115,12 @@ pub fn describe(
     let project = catalog.live_project(name)?;
     let refresh = project.refresh.as_ref();
     let is_own = |one: &&Operation| one.kind == refresh::KIND && one.subject == name;
+    let recipe = last_recipe(project);
+    let dump = recipe.as_ref().filter(|recipe| recipe.kind == additions::DUMP_KIND);
     Ok(RefreshInfo {
         project: name.into(),
-        kind: last_recipe(project).map(|recipe| recipe.kind),
+        dump_options: dump.and_then(|dump| dump.parameters.get("options").cloned()),
+        kind: recipe.map(|recipe| recipe.kind),
         data_time: age::data_time(state, catalog, name),
         every_seconds: refresh.and_then(|refresh| refresh.every_seconds),
         next_at: catalog.refresh_due(project),
@@ -212,18 +223,6 @@ fn recipe_for(
     Ok(recipe)
 }
 
-/// Adds that option to those of a dump.
-fn skip_unsupported(recipe: &mut Recipe) -> Result<(), ApiError> {
-    let options = match (recipe.kind.as_str(), recipe.parameters.as_object_mut()) {
-        ("import-dump", Some(all)) => all.entry("options").or_insert(json!({})).as_object_mut(),
-        ("import-dump-file", all) => all,
-        _ => None,
-    };
-    let options = options.ok_or_else(|| refused("--skip-unsupported is only for dumps"))?;
-    options.insert("skip_unsupported".into(), true.into());
-    Ok(())
-}
-
 /// Checks that the refresh `id` may replace its project's `main`, and begins its import. It can be
 /// repeated.
 pub async fn begin(state: &SharedState, id: &str) -> Result<Copying, ApiError> {
@@ -234,9 +233,7 @@ pub async fn begin(state: &SharedState, id: &str) -> Result<Copying, ApiError> {
     check_seconds(request.every_seconds)?;
     let main = catalog.check_refreshable(name, request.keep_as.as_deref())?;
     let mut recipe = recipe_for(catalog.live_project(name)?, &operation, &request)?;
-    if request.skip_unsupported {
-        skip_unsupported(&mut recipe)?;
-    }
+    request.add.apply(request.skip_unsupported, &mut recipe)?;
     if request.every_seconds.is_some() {
         catalog.check_schedulable(name, &recipe)?;
     }
@@ -333,6 +330,8 @@ pub async fn delete_copy(state: &SharedState, name: &str) -> Result<(), ApiError
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use catalog::testing::{add_refreshable, catalog};
     use types::TimelineId;
 

@@ -1,0 +1,126 @@
+//! The options that a refresh adds to those of its last dump. None of them makes it copy more.
+
+use catalog::refresh::Recipe;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value, json};
+use wire::http::ApiError;
+
+use crate::imports::refused;
+
+/// The kind of import that dumps a server.
+pub(super) const DUMP_KIND: &str = "import-dump";
+
+/// Each field stands for the option of a dump that has its name.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Additions {
+    /// Further schemas that are left out.
+    pub exclude_schemas: Vec<String>,
+    /// Further tables and views that are left out.
+    pub exclude_tables: Vec<String>,
+    /// Further tables that stay empty.
+    pub exclude_rows: Vec<String>,
+    /// The dump is not repeated for a `GRANT` on a schema.
+    pub ignore_grants: bool,
+    /// Replaces the number of jobs.
+    pub jobs: Option<u16>,
+}
+
+impl Additions {
+    /// Whether nothing is added.
+    pub fn is_empty(&self) -> bool {
+        *self == Additions::default()
+    }
+
+    /// Adds these, and perhaps `skip_unsupported`, to the parameters of `recipe`.
+    pub(super) fn apply(
+        &self,
+        skip_unsupported: bool,
+        recipe: &mut Recipe,
+    ) -> Result<(), ApiError> {
+        if self.is_empty() && !skip_unsupported {
+            return Ok(());
+        }
+        let chooses = *self != Additions { jobs: self.jobs, ..Additions::default() };
+        let options = match (recipe.kind.as_str(), recipe.parameters.as_object_mut()) {
+            (DUMP_KIND, Some(all)) => object(all, "options")?,
+            ("import-dump-file", Some(all)) if !chooses => all,
+            ("import-dump-file", _) => {
+                return Err(refused(
+                    "the last copy came from a dump file, which takes only --jobs and \
+                     --skip-unsupported",
+                ));
+            }
+            _ => return Err(refused("these options are for dumps, and the last copy was none")),
+        };
+        if skip_unsupported {
+            options.insert("skip_unsupported".into(), true.into());
+        }
+        if let Some(jobs) = self.jobs {
+            options.insert("jobs".into(), jobs.into());
+        }
+        if chooses { self.choose(object(options, "selection")?) } else { Ok(()) }
+    }
+
+    fn choose(&self, selection: &mut Map<String, Value>) -> Result<(), ApiError> {
+        if self.ignore_grants {
+            selection.insert("ignore_grants".into(), true.into());
+        }
+        for (key, names) in [
+            ("exclude_schemas", &self.exclude_schemas),
+            ("exclude_tables", &self.exclude_tables),
+            ("exclude_rows", &self.exclude_rows),
+        ] {
+            let list = selection.entry(key).or_insert(json!([])).as_array_mut();
+            let list = list.ok_or_else(|| refused(format!("'{key}' must be a list")))?;
+            for name in names {
+                if !list.iter().any(|known| known == name) {
+                    list.push(json!(name));
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+fn object<'a>(
+    parent: &'a mut Map<String, Value>,
+    key: &str,
+) -> Result<&'a mut Map<String, Value>, ApiError> {
+    let child = parent.entry(key).or_insert(json!({})).as_object_mut();
+    child.ok_or_else(|| refused(format!("'{key}' must be an object")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn added(kind: &str, parameters: Value, additions: Value) -> Option<Value> {
+        let mut recipe = Recipe { kind: kind.into(), parameters, ..Recipe::default() };
+        let additions = Additions::deserialize(additions).unwrap();
+        additions.apply(false, &mut recipe).ok().map(|()| recipe.parameters)
+    }
+
+    #[test]
+    fn the_remembered_options_stay() {
+        let selection = json!({ "tables": ["a"], "exclude_tables": ["b"], "ignore_grants": true });
+        let last = json!({ "options": { "jobs": 3, "selection": selection } });
+        let next = added(DUMP_KIND, last, json!({ "exclude_tables": ["c", "b"] })).unwrap();
+        let selection = json!({
+            "tables": ["a"], "exclude_tables": ["b", "c"], "ignore_grants": true,
+            "exclude_schemas": [], "exclude_rows": [],
+        });
+        assert_eq!(next, json!({ "options": { "jobs": 3, "selection": selection } }));
+    }
+
+    #[test]
+    fn an_option_that_the_import_lacks_is_refused() {
+        let jobs = json!({ "jobs": 1 });
+        let grants = json!({ "ignore_grants": true });
+        assert_eq!(added("import-dump-file", json!({}), jobs.clone()), Some(jobs.clone()));
+        assert_eq!(added("import-dump-file", json!({}), grants.clone()), None);
+        assert_eq!(added("import-files", json!({}), jobs), None);
+        assert_eq!(added("import-files", json!({}), json!({})), Some(json!({})));
+        assert_eq!(added(DUMP_KIND, json!({ "options": 1 }), grants), None);
+    }
+}
