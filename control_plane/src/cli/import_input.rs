@@ -68,7 +68,7 @@ struct DumpOptions {
     /// Leave these tables empty.
     #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
     exclude_table_data: Vec<String>,
-    /// Do not repeat the dump for a GRANT on a schema. Then a swap that is undone goes unnoticed.
+    /// Do not repeat the dump for a GRANT. Then a swap that is undone goes unnoticed.
     #[arg(long)]
     ignore_grants: bool,
     /// How many tables and indexes are worked on at once [default: the host's cores, from 2 to 4]
@@ -121,6 +121,25 @@ pub fn in_words(options: &dump::Options) -> String {
         .chain(options.jobs.map(|jobs| format!(" --jobs {jobs}")))
         .chain(switches.map(|(option, _)| format!(" --{option}")))
         .collect()
+}
+
+/// The options of `last` that keep something out of a copy, and that `next` lacks.
+pub fn lost_limits(last: dump::Options, next: &Selection) -> dump::Options {
+    let Selection { schemas, exclude_schemas, tables, exclude_tables, exclude_rows, .. } =
+        last.selection;
+    let but = |names: Vec<String>, kept: &[String]| {
+        names.into_iter().filter(|name| !kept.contains(name)).collect()
+    };
+    let unless = |names, kept: &[String]| if kept.is_empty() { names } else { Vec::new() };
+    let selection = Selection {
+        schemas: unless(schemas, &next.schemas),
+        tables: unless(tables, &next.tables),
+        exclude_schemas: but(exclude_schemas, &next.exclude_schemas),
+        exclude_tables: but(exclude_tables, &next.exclude_tables),
+        exclude_rows: but(exclude_rows, &next.exclude_rows),
+        ignore_grants: false,
+    };
+    dump::Options { selection, ..dump::Options::default() }
 }
 
 /// The kinds of import.

@@ -3,14 +3,16 @@
 use anyhow::ensure;
 use catalog::DEFAULT_PROJECT;
 use catalog::operation::OperationState;
+use catalog::refresh::SERVER_KIND;
 use clap::Args;
 use control::imports::Server;
-use control::refresh::{Copying, RefreshInfo, Request, Schedule};
+use control::refresh::{Copying, DUMP_KIND, RefreshInfo, Request, Schedule};
 use serde::Deserialize as _;
+use serde_json::json;
 
 use crate::cli::database_role::printable;
 use crate::cli::duration::{self, Choice};
-use crate::cli::import_input::{self, Input};
+use crate::cli::import_input::{self, Input, Method};
 use crate::cli::operations::watch::{self, Until};
 use crate::cli::{Options, Session, moment, print, print_json, project_path, warn};
 
@@ -50,11 +52,10 @@ impl Refresh {
             ensure!(!adds, "--show makes no copy, so it takes no other option");
             return show(&session, project, options);
         }
-        let recipe = self.input.method()?.map(|method| method.into_recipe(&session));
-        let (import, source) = recipe.transpose()?.unzip();
+        let method = self.input.method()?;
         if let Some(Choice(None)) = self.every {
             ensure!(
-                import.is_none() && self.keep_as.is_none() && !adds,
+                method.is_none() && self.keep_as.is_none() && !adds,
                 "--every never makes no copy, so it takes no source and no other option"
             );
             let never = Schedule { every_seconds: None };
@@ -62,14 +63,47 @@ impl Refresh {
             return show(&session, project, options);
         }
 
-        if import.is_none() && std::env::var_os("PGPASSWORD").is_some() {
-            warn("PGPASSWORD counts only if you name the source again");
-        }
+        warn_of_last_copy(&session, project, method.as_ref())?;
+        let recipe = method.map(|method| method.into_recipe(&session));
+        let (import, source) = recipe.transpose()?.unzip();
         let every_seconds = self.every.and_then(|choice| choice.0);
         let request =
             Request { keep_as: self.keep_as, every_seconds, import, skip_unsupported, add };
         run(&session, project, (&request, source.flatten()), Until::of(self.no_wait), options)
     }
+}
+
+/// Says how a refresh by this `method`, or by the remembered one, may not do what the user expects.
+fn warn_of_last_copy(
+    session: &Session,
+    project: &str,
+    method: Option<&Method>,
+) -> anyhow::Result<()> {
+    // The refresh itself says better why it cannot be made.
+    let info = session.wait(session.api.get::<RefreshInfo>(&path_of(project)?, &[]));
+    let Ok(info) = info else { return Ok(()) };
+    let last = serde_json::from_value(info.dump_options.unwrap_or(json!({})))?;
+    let Some(method) = method else {
+        let has_login = matches!(info.kind.as_deref(), Some(SERVER_KIND | DUMP_KIND));
+        if has_login && std::env::var_os("PGPASSWORD").is_some() {
+            warn(printable(&format!(
+                "PGPASSWORD counts only if you name the source again, with all its options{}",
+                import_input::in_words(&last)
+            )));
+        }
+        return Ok(());
+    };
+
+    let next =
+        if let Method::Dump(_, next) = method { &next.selection } else { &Default::default() };
+    let lost = import_input::in_words(&import_input::lost_limits(last, next));
+    if !lost.is_empty() {
+        warn(printable(&format!(
+            "this refresh may copy more than the last one, since it lacks{lost}. If you do not \
+             want that, cancel it: 'main' stays as it is until the copy is whole"
+        )));
+    }
+    Ok(())
 }
 
 /// Refreshes `project`, and prints the outcome.
@@ -111,7 +145,7 @@ pub fn show(session: &Session, project: &str, options: &Options) -> anyhow::Resu
     }
     if let Some(remembered) = info.dump_options {
         let words = import_input::in_words(&serde_json::from_value(remembered)?);
-        print(printable(&format!("Each refresh is made with --dump{words}")))?;
+        print(printable(&format!("Its dumps have these options:{words}")))?;
     }
     if let Some(failure) = &info.failure {
         let time = moment::in_words(failure.at);

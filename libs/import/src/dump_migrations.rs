@@ -34,8 +34,12 @@ UNION ALL
 SELECT nspname, typname, t.oid::text, 'e'
 FROM pg_type t JOIN pg_namespace n ON n.oid = typnamespace WHERE typtype = 'e'";
 /// The objects that no dump locks, each with a key, a state and a name: the values of enums,
-/// composite types, sequences, and the tables with the configuration of extensions. A table's row
-/// type gets a new version when the table is renamed, and none from a `GRANT`.
+/// composite types, sequences, and the tables with the configuration of extensions.
+///
+/// - A sequence's key has the name of its table. A migration that changes both has waited for the
+///   dump's lock on the table, and is harmless.
+/// - The key of its version has all else for which its row is usually written.
+/// - A table's row type gets a new version when the table is renamed, and none from a `GRANT`.
 const UNLOCKED: &str = "\
 SELECT concat('value ', e.oid), e.xmin::text, nspname, typname
 FROM pg_enum e JOIN pg_type t ON t.oid = enumtypid JOIN pg_namespace n ON n.oid = typnamespace
@@ -45,8 +49,11 @@ SELECT concat('type ', c.oid),
     nspname, relname
 FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace WHERE relkind = 'c'
 UNION ALL
-SELECT format('sequence %I.%I', nspname, relname), c.oid::text, nspname, relname
+SELECT concat(key, ' ', c.oid, ' ', refobjid::regclass), state, nspname, relname
 FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+    LEFT JOIN pg_depend ON (classid, objid, refclassid) = (c.tableoid, c.oid, c.tableoid),
+    LATERAL (VALUES ('sequence', format('%s %I', relnamespace, relname)),
+        (concat_ws(' ', 'version', relfilenode, relowner, relacl), c.xmin::text)) v (key, state)
 WHERE relkind = 'S' AND relpersistence <> 't'
 UNION ALL
 SELECT format('table %I.%I', nspname, relname), concat(relfilenode, ' ', t.xmin,
@@ -54,8 +61,9 @@ SELECT format('table %I.%I', nspname, relname), concat(relfilenode, ' ', t.xmin,
           WHERE attrelid = c.oid AND attnum > 0 ORDER BY attnum)), nspname, relname
 FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace JOIN pg_type t ON t.oid = reltype
 WHERE relkind IN ('r', 'p') AND c.oid IN (SELECT unnest(extconfig) FROM pg_extension)";
-/// How the key of a table begins there.
+/// How the keys of a table and of a sequence's version begin there.
 const TABLE_KEY: &str = "table ";
+const VERSION_KEY: &str = "version ";
 /// The tables that a dump has locked, which are those that it has. None is, once it has ended.
 const LOCKED: &str = "\
 SELECT DISTINCT nspname, relname
@@ -91,7 +99,7 @@ pub enum Change {
     Lockable(String),
     /// An object on which the dump has no lock.
     Unlocked(String),
-    /// A schema that has had a `GRANT`, or was swapped and back.
+    /// A schema or a sequence that has had a `GRANT`, or was swapped and back.
     Updated(String),
 }
 
@@ -175,29 +183,35 @@ impl Schema {
         all.find(|name| !self.skipped.contains(&name[0]))
     }
 
-    /// A copied object without a lock that has another state `now`. If the dump has needed one
-    /// that is gone, it has failed. But a table that has left the list may only have been replaced.
+    /// A copied object without a lock that has certainly changed by `now`.
     fn find_unlocked(&self, now: &Unlocked) -> Option<Change> {
-        if let Some(name) = self.unlocked.schemas.find_replaced(&now.schemas, &self.with_rows) {
-            return Some(Change::Unlocked(format!("the schema {name}")));
-        }
+        let schema = self.unlocked.schemas.find_replaced(&now.schemas, &self.with_rows);
+        let schema = schema.map(|name| format!("the schema {name}"));
+        let other = || self.find_object(now, |key| !key.starts_with(VERSION_KEY));
+        schema.or_else(other).map(Change::Unlocked)
+    }
+
+    /// One that may only have had a `GRANT`.
+    fn find_updated(&self, now: &Unlocked) -> Option<Change> {
+        let schema = self.unlocked.schemas.find_updated(&now.schemas, &self.with_rows);
+        let schema = schema.map(|name| format!("the schema {name}"));
+        let sequence = || self.find_object(now, |key| key.starts_with(VERSION_KEY));
+        schema.or_else(sequence).filter(|_name| !self.ignores_grants).map(Change::Updated)
+    }
+
+    /// A copied object whose key `counts`, and that has another state `now`. If the dump has needed
+    /// one that is gone, it has failed. But a table that has left the list may have been replaced.
+    fn find_object(&self, now: &Unlocked, counts: impl Fn(&str) -> bool) -> Option<String> {
         let has_changed = |key: &String, state| match now.objects.get(key) {
             Some((present, _)) => present != state,
             None => key.starts_with(TABLE_KEY),
         };
-        let objects = self.unlocked.objects.iter();
+        let objects = self.unlocked.objects.iter().filter(|(key, _)| counts(key));
         let changed = objects.filter(|(key, (state, _))| has_changed(key, state));
-        let name = changed.map(|(_, (_, name))| name).find(|name| self.is_copied(name))?;
-        Some(Change::Unlocked(name.join(".")))
-    }
-
-    fn find_updated(&self, now: &Unlocked) -> Option<Change> {
-        let name = self.unlocked.schemas.find_updated(&now.schemas, &self.with_rows);
-        name.filter(|_name| !self.ignores_grants).map(|name| Change::Updated(name.into()))
-    }
-
-    fn is_copied(&self, name: &Name) -> bool {
-        !self.skipped.contains(&name[0]) && !self.left_out.contains(name)
+        let mut names = changed.map(|(_, (_, name))| name);
+        let name =
+            names.find(|name| !self.skipped.contains(&name[0]) && !self.left_out.contains(*name));
+        name.map(|name| name.join("."))
     }
 }
 
@@ -288,6 +302,6 @@ mod tests {
         let found = |now| state("a1", "s11").find_change(&now, &[].into());
         assert_eq!(found(state("a2", "s22")), Some(Change::Unlocked("the schema s".into())));
         assert_eq!(found(state("a2", "s12")), Some(Change::Lockable("s.a".into())));
-        assert_eq!(found(state("a1", "s12")), Some(Change::Updated("s".into())));
+        assert_eq!(found(state("a1", "s12")), Some(Change::Updated("the schema s".into())));
     }
 }

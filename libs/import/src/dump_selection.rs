@@ -22,7 +22,7 @@ pub struct Selection {
     pub exclude_tables: Vec<String>,
     /// These tables stay empty.
     pub exclude_rows: Vec<String>,
-    /// A schema that has had a `GRANT` during the dump was not swapped, says the user.
+    /// What has had a `GRANT` during the dump was not swapped, says the user.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub ignore_grants: bool,
 }

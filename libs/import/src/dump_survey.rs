@@ -93,6 +93,11 @@ pub struct Survey {
     pub warnings: Vec<String>,
 }
 
+/// A schema or a table of the user's choice that no database has.
+#[derive(Debug, thiserror::Error)]
+#[error("the source has no {0}: write its name as it is stored, without quotes")]
+pub struct UnknownName(String);
+
 /// One database that is to be copied.
 pub struct Database {
     /// Leads to it.
@@ -159,7 +164,7 @@ pub async fn survey(
 
     let all = Vec::from_iter(survey.databases.iter().map(|one| &one.contents));
     if let Some(unknown) = selection.unknown_names(&all).first() {
-        bail!("the source has no {unknown}: write its name as it is stored, without quotes");
+        bail!(UnknownName(unknown.clone()));
     }
     let left = others.iter().map(|[name, _]| name.as_str());
     let left = Vec::from_iter(left.filter(|name| !chosen.iter().any(|one| one == name)));

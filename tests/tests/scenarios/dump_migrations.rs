@@ -113,6 +113,47 @@ fn a_migration_during_a_dump_costs_no_row_and_no_value() {
 }
 
 #[test]
+fn sequences_are_watched_and_a_migration_that_waits_repeats_nothing() {
+    let setup = Setup::new();
+    setup.source.sql("CREATE SEQUENCE a; CREATE SEQUENCE b; CREATE TABLE stage (id serial)");
+    // Renaming the first sequence locks it, and the dump reads the second after it.
+    let wait = "ALTER SEQUENCE a RENAME TO c; ALTER SEQUENCE c RENAME TO a; CALL await_waiter()";
+    let replace = format!("{wait}; ALTER SEQUENCE b RENAME TO c; CREATE SEQUENCE b");
+    setup.expect("replaced", "--jobs=1", &replace, "has changed public.b during");
+    setup.source.sql("DROP SEQUENCE c");
+    setup.expect("undone", "--jobs=1", wait, "public.a has had a GRANT");
+
+    for (project, migration) in [
+        ("dropped", "DROP TABLE stage; CREATE TABLE stage (id serial)"),
+        ("restarted", "TRUNCATE stage RESTART IDENTITY; GRANT USAGE ON b TO mover"),
+        ("renamed", "ALTER TABLE stage RENAME TO old; ALTER SEQUENCE stage_id_seq RENAME TO n"),
+    ] {
+        let (is_done, said) =
+            setup.import(project, "--jobs=1", &format!("{{checked}}; {migration}"));
+        assert!(is_done && !said.contains("repeated"), "{project}: {said}");
+    }
+}
+
+#[test]
+fn an_object_is_not_left_out_for_a_migration_during_the_trial() {
+    let Setup { source, cluster } = Setup::new();
+    source.sql(
+        "CREATE FUNCTION is_open() RETURNS bool RETURN true;
+         CREATE POLICY hide ON t AS RESTRICTIVE USING (is_open())",
+    );
+    // The trial lists the function as of its snapshot, and prints the policy with the new name.
+    let rename = "SET statement_timeout = '2min'; LOCK later; CALL await_waiter();
+        ALTER FUNCTION is_open RENAME TO is_shown";
+    std::thread::scope(|scope| {
+        scope.spawn(|| source.sql(rename));
+        source
+            .await_answer("SELECT count(*) FROM pg_locks WHERE relation = 'later'::regclass", "1");
+        cluster.varve(&["import", &source.url(), "--project=p", "--dump", "--skip-unsupported"]);
+    });
+    assert_eq!(cluster.sql("p:main", "SELECT polname FROM pg_policy"), "hide");
+}
+
+#[test]
 fn a_dump_watches_the_tables_of_a_real_pg_cron() {
     let setup = Setup::with("shared_preload_libraries = pg_cron\ncron.database_name = app");
     setup.source.sql("CREATE EXTENSION pg_cron; ALTER ROLE mover BYPASSRLS");
@@ -148,12 +189,6 @@ fn a_dump_copes_with_a_deadlock_a_renamed_choice_and_a_single_connection() {
     let (is_done, said) = setup.import("extension", "--jobs=1", truncate);
     assert!(is_done && !said.contains("has changed"), "{said}");
     setup.source.sql("DROP SCHEMA reports, former CASCADE");
-
-    // Renaming the first sequence locks it, and the dump reads the second after it.
-    setup.source.sql("CREATE SEQUENCE a; CREATE SEQUENCE b");
-    let replace = "ALTER SEQUENCE a RENAME TO c; ALTER SEQUENCE c RENAME TO a; CALL await_waiter();
-        ALTER SEQUENCE b RENAME TO c; CREATE SEQUENCE b";
-    setup.expect("sequence", "--jobs=1", replace, "has changed public.b during");
 
     let (is_done, said) = setup.import("renamed", "--jobs=2", "ALTER TABLE log RENAME TO former");
     assert!(!is_done && said.contains("no longer has the table 'log'"), "{said}");

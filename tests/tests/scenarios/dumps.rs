@@ -84,6 +84,12 @@ fn what_cannot_be_made_is_named_before_any_row_is_copied() {
     assert!(shown.contains(all), "{shown}");
     assert_eq!(cluster.sql("direct:main", COUNTS), "50000|0|50000|1|t_pkey|||ours");
 
+    let again = [&source.admin(), "--dump", "--project=direct", "--exclude-schema=auth,tpyo"];
+    let said = cluster.output(&[&["refresh"], &again[..]].concat()).stderr;
+    for words in ["since it lacks --exclude-table-data log.", "If it is remembered"] {
+        assert!(String::from_utf8_lossy(&said).contains(words), "{words}");
+    }
+
     let (is_done, said) = import(&cluster, &[&archive, "--project", "file", "--exclude-table=t"]);
     assert!(!is_done && said.contains("takes only --jobs"), "{said}");
     let (is_done, said) = import(&cluster, &[&archive, "--project", "file"]);
@@ -99,7 +105,8 @@ fn what_cannot_be_made_is_named_before_any_row_is_copied() {
 
     // A refresh has that attempt's file, and can be told to leave out what is new in it.
     std::fs::copy(&archive, &second).unwrap();
-    cluster.varve(&["refresh", "--project", "file", "--skip-unsupported"]);
+    let shown = cluster.varve(&["refresh", "--project", "file", "--skip-unsupported"]);
+    assert!(shown.contains("options: --skip-unsupported"), "{shown}");
     assert_eq!(cluster.sql("file:main", COUNTS), "50000|1|50000|1|t_pkey||auth.users|ours");
 
     // One that nobody watches leaves out no more than the last.

@@ -1,14 +1,18 @@
 //! The options that a refresh adds to those of its last dump. None of them makes it copy more.
 
-use catalog::refresh::Recipe;
+use catalog::refresh::{MASK_KIND, Recipe};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use wire::http::ApiError;
 
 use crate::imports::refused;
 
+/// The most jobs that a dump may have.
+pub const JOBS_MAX: u16 = 64;
 /// The kind of import that dumps a server.
-pub(super) const DUMP_KIND: &str = "import-dump";
+pub const DUMP_KIND: &str = "import-dump";
+/// The kind that reads a dump's file.
+const DUMP_FILE_KIND: &str = "import-dump-file";
 
 /// Each field stands for the option of a dump that has its name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,7 +24,7 @@ pub struct Additions {
     pub exclude_tables: Vec<String>,
     /// Further tables that stay empty.
     pub exclude_rows: Vec<String>,
-    /// The dump is not repeated for a `GRANT` on a schema.
+    /// The dump is not repeated for a `GRANT`.
     pub ignore_grants: bool,
     /// Replaces the number of jobs.
     pub jobs: Option<u16>,
@@ -41,17 +45,28 @@ impl Additions {
         if self.is_empty() && !skip_unsupported {
             return Ok(());
         }
+        if self.jobs.is_some_and(|jobs| !(1..=JOBS_MAX).contains(&jobs)) {
+            return Err(refused(format!("'jobs' must be from 1 to {JOBS_MAX}")));
+        }
         let chooses = *self != Additions { jobs: self.jobs, ..Additions::default() };
         let options = match (recipe.kind.as_str(), recipe.parameters.as_object_mut()) {
             (DUMP_KIND, Some(all)) => object(all, "options")?,
-            ("import-dump-file", Some(all)) if !chooses => all,
-            ("import-dump-file", _) => {
+            (DUMP_FILE_KIND, Some(all)) if !chooses => all,
+            (DUMP_FILE_KIND, _) => {
                 return Err(refused(
                     "the last copy came from a dump file, which takes only --jobs and \
                      --skip-unsupported",
                 ));
             }
-            _ => return Err(refused("these options are for dumps, and the last copy was none")),
+            (MASK_KIND, _) => {
+                return Err(refused(
+                    "this project is a masked copy: give these options to the refresh of its \
+                     source, or --jobs to 'varve mask apply'",
+                ));
+            }
+            _ => {
+                return Err(refused("these options are only for a project that comes from a dump"));
+            }
         };
         if skip_unsupported {
             options.insert("skip_unsupported".into(), true.into());
@@ -81,6 +96,17 @@ impl Additions {
         }
         Ok(())
     }
+}
+
+/// The options of a `recipe` that is a dump, if it has any.
+pub(super) fn options_of(recipe: &Recipe) -> Option<Value> {
+    let mut options = match recipe.kind.as_str() {
+        DUMP_KIND => recipe.parameters["options"].as_object()?.clone(),
+        DUMP_FILE_KIND => recipe.parameters.as_object()?.clone(),
+        _ => return None,
+    };
+    options.retain(|key, value| key != "path" && !value.is_null() && *value != false);
+    (!options.is_empty()).then(|| options.into())
 }
 
 fn object<'a>(
@@ -117,9 +143,10 @@ mod tests {
     fn an_option_that_the_import_lacks_is_refused() {
         let jobs = json!({ "jobs": 1 });
         let grants = json!({ "ignore_grants": true });
-        assert_eq!(added("import-dump-file", json!({}), jobs.clone()), Some(jobs.clone()));
-        assert_eq!(added("import-dump-file", json!({}), grants.clone()), None);
+        assert_eq!(added(DUMP_FILE_KIND, json!({}), jobs.clone()), Some(jobs.clone()));
+        assert_eq!(added(DUMP_FILE_KIND, json!({}), grants.clone()), None);
         assert_eq!(added("import-files", json!({}), jobs), None);
+        assert_eq!(added(DUMP_KIND, json!({}), json!({ "jobs": 0 })), None);
         assert_eq!(added("import-files", json!({}), json!({})), Some(json!({})));
         assert_eq!(added(DUMP_KIND, json!({ "options": 1 }), grants), None);
     }

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use wire::http::{ApiError, ErrorCode};
 
-pub use self::additions::Additions;
+pub use self::additions::{Additions, DUMP_KIND, JOBS_MAX};
 use self::written::Written;
 use crate::branches::retention_settings::check_seconds;
 use crate::branches::{age, branch_reconciler, followed};
@@ -79,7 +79,7 @@ pub struct RefreshInfo {
     pub project: String,
     /// The kind of import that a refresh repeats; absent if it has to be given a source.
     pub kind: Option<String>,
-    /// The `options` of that import, if it is a dump of a server that has any.
+    /// The options of that import, if it is a dump that has any.
     #[schema(value_type = Option<Object>)]
     pub dump_options: Option<Value>,
     /// When the source had the data of `main`; absent after a promotion.
@@ -116,10 +116,9 @@ pub fn describe(
     let refresh = project.refresh.as_ref();
     let is_own = |one: &&Operation| one.kind == refresh::KIND && one.subject == name;
     let recipe = last_recipe(project);
-    let dump = recipe.as_ref().filter(|recipe| recipe.kind == additions::DUMP_KIND);
     Ok(RefreshInfo {
         project: name.into(),
-        dump_options: dump.and_then(|dump| dump.parameters.get("options").cloned()),
+        dump_options: recipe.as_ref().and_then(additions::options_of),
         kind: recipe.map(|recipe| recipe.kind),
         data_time: age::data_time(state, catalog, name),
         every_seconds: refresh.and_then(|refresh| refresh.every_seconds),

@@ -10,20 +10,21 @@
 //! The import counts as unfinished until all is restored. A repeated step dumps and restores all
 //! databases again.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, Read as _, Seek as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 
-use anyhow::{Context as _, anyhow, ensure};
+use anyhow::{Context as _, anyhow, bail, ensure};
 use catalog::roles::CONTROL_PLANE;
 use control::imports::{NewImport, Server, address_of, checks};
 use control::operations::OperationInfo;
 use control::projects::ProjectState;
 use import::address::Address;
 use import::dump_selection::Selection;
-use import::dump_survey::{self, Database, Further, Survey};
+use import::dump_survey::{self, Database, Further, Survey, UnknownName};
 use import::environment;
 use node::directory::private_files::write_private;
 use node::directory::settings::postgres_for;
@@ -51,6 +52,8 @@ const ARCHIVE: &str = "dump";
 /// How long `pg_dump` waits for its locks at first, and the wait after which it gives up.
 const LOCK_SECONDS_MIN: u64 = 5;
 const LOCK_SECONDS_MAX: u64 = 3600;
+/// How often a schema is tried in one attempt.
+const TRIALS_MAX: usize = 4;
 /// Few roles may read passwords.
 const ROLES: &[&str] = &["--roles-only", "--no-role-passwords"];
 
@@ -231,7 +234,15 @@ impl ImportDump {
         let further = if *all_databases { Further::All } else { Further::Named(databases) };
         let address = self.source(worker)?;
         let surveying = Box::pin(dump_survey::survey(&address, further, selection));
-        worker.session.block_on(interrupt::wait(surveying))?
+        let outcome = worker.session.block_on(interrupt::wait(surveying))?;
+        let is_refresh = catalog::refresh::is_import(&worker.operation.id);
+        outcome.map_err(|error| match error.downcast_ref::<UnknownName>() {
+            Some(_) if is_refresh => anyhow!(
+                "{error}. If it is remembered from an earlier copy, name the source again with \
+                 --dump and the other options that 'varve refresh --show' lists"
+            ),
+            _ => error,
+        })
     }
 
     fn source(&self, worker: &Worker) -> anyhow::Result<Address> {
@@ -325,15 +336,29 @@ fn remove_archive(worker: &Worker) -> anyhow::Result<PathBuf> {
     }
 }
 
+/// Any migration during the dump of a schema can make a sound object look like one that cannot be
+/// made. So such findings count only once two trials in a row agree on them.
 fn try_schema(
     worker: &Worker,
     restorer: &Restorer<'_>,
     database: &Database,
 ) -> anyhow::Result<Trial> {
-    let archive = dump_to_files(worker, restorer, database, false)?;
-    let mut trial = restorer.try_schema(&archive, &database.name)?;
-    trial.origin = Origin::Server(Some(database.port));
-    Ok(trial)
+    let mut before = BTreeSet::new();
+    for _ in 0..TRIALS_MAX {
+        let archive = dump_to_files(worker, restorer, database, false)?;
+        let mut trial = restorer.try_schema(&archive, &database.name)?;
+        let findings = trial.findings();
+        if findings.is_empty() || findings == before {
+            trial.origin = Origin::Server(Some(database.port));
+            return Ok(trial);
+        }
+        before = findings;
+    }
+    bail!(Temporary(printable(&format!(
+        "the schema of '{}' keeps changing, and the last trial could not make this: {:.1000}",
+        database.name,
+        Vec::from_iter(before).join("; ")
+    ))))
 }
 
 /// Returns the directory with the archive. If a lock on the source keeps `pg_dump` waiting, this

@@ -10,6 +10,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use control::imports::dump::LeftOut;
 use control::postgres::{roles, row_security};
+use control::refresh::JOBS_MAX;
 use import::dump_archive::{self, Entry, Failure, Listing, Passes};
 use node::directory::settings::postgres_for;
 use tempfile::NamedTempFile;
@@ -25,8 +26,6 @@ use crate::cli::{Session, interrupt, project_path, warn};
 
 /// Subscriptions would come with the names of production's slots (hazard H-I1).
 pub const LEFT_OUT: [&str; 2] = ["--no-subscriptions", "--no-tablespaces"];
-/// The limit of `--jobs`, which holds for the API too.
-const JOBS_MAX: u16 = 64;
 /// More jobs than this would take too many of a source's connections, unless the user asks for it.
 const USUAL_JOBS_MAX: u16 = 4;
 /// How many lines of a failed program's messages its error has.
@@ -112,6 +111,12 @@ impl Trial {
     /// Whether all event triggers can have the owners that they have on the source.
     fn keeps_owners(&self) -> bool {
         !self.failures.iter().any(Failure::needs_superuser)
+    }
+
+    /// All that it could not make, in words.
+    pub fn findings(&self) -> BTreeSet<String> {
+        let failures = self.failures.iter().filter(|failure| !failure.needs_superuser());
+        failures.map(Failure::to_string).collect()
     }
 
     /// The roles that the dump names, and that do not exist.

@@ -113,21 +113,21 @@ pub fn watch<T>(
 fn explain(change: &Change, is_watched: bool) -> String {
     match change {
         Change::Lockable(name) if is_watched => format!(
-            "the source has changed {name} just as the dump began, which can spoil that. If it \
-             keeps doing so, leave that out, or the rows of a table with --exclude-table-data"
+            "the source has changed {name} just as the dump began, which can spoil the dump. For a \
+             table that keeps changing, give --exclude-table-data or --exclude-table"
         ),
         Change::Lockable(name) => format!(
             "the source has changed {name}, which may have spoilt the dump. Raise the role's \
              CONNECTION LIMIT to 2, so that Varve can see whether that was too early"
         ),
         Change::Unlocked(name) => format!(
-            "the source has changed {name} during the dump, which can spoil that. Let such a \
-             migration wait until the dump has ended, or leave that out"
+            "the source has changed {name} during the dump, which can spoil the dump. Let such a \
+             migration wait until the dump has ended, or give --exclude-schema or --exclude-table"
         ),
         Change::Updated(name) => format!(
-            "the schema {name} has had a GRANT, a REVOKE or a new owner during the dump, or it was \
-             swapped for another and back, which spoils the dump. If your source swaps no \
-             schemas, give --ignore-grants"
+            "{name} has had a GRANT, a REVOKE or a new owner during the dump, or it was swapped \
+             for another and back, which spoils the dump. If your source swaps no schemas and no \
+             sequences, give --ignore-grants"
         ),
     }
 }

@@ -128,7 +128,7 @@ impl Worker {
         let mut made = made.unwrap_or_default();
 
         if self.operation.attempts > 1 {
-            warn("resuming after an interruption");
+            warn(format_args!("resuming, in attempt {}", self.operation.attempts));
         }
         let watchdog = self.start_watchdog()?;
         while self.has_turn(OperationState::Running) {
