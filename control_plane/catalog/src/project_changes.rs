@@ -126,12 +126,17 @@ impl Catalog {
         if let Some(import) = project.import.as_ref().filter(|import| !import.is_dump) {
             self.begin_import(timeline_id, import);
         }
+        self.put_placed(project);
+        self.require_projects();
+        Ok(())
+    }
+
+    /// Puts a project that has just got its first pageserver.
+    pub(crate) fn put_placed(&mut self, project: Project) {
         if !project.pageserver.is_first() {
             self.format_min = self.format_min.max(Some(FORMAT_WITH_PAGESERVERS));
         }
         self.projects.put(project);
-        self.require_projects();
-        Ok(())
     }
 
     /// Records that the pageserver has the first data of a project's `main`, which ends at `start`.

@@ -40,6 +40,10 @@ impl Catalog {
         }
 
         let mut new = project_after(former, fresh);
+        // It has no timeline on any pageserver yet.
+        if new.is_alone {
+            new.pageserver = self.projects.unused_pageserver();
+        }
         let mut main = main_after(old_main, fresh_main, &new);
         add_settings(&mut new.system.settings, &mut main.settings, &fresh.system.settings);
         // The new project counts as imported, so what was implied in the old one must be said.
@@ -55,7 +59,7 @@ impl Catalog {
         {
             new.data_time = old.data_time.or(old.consistent.map(|consistent| consistent.time));
         }
-        self.projects.put(new);
+        self.put_placed(new);
         self.branches.put(main);
         Ok(())
     }
@@ -68,7 +72,6 @@ fn project_after(old: Project, fresh: &Project) -> Project {
         pageserver: fresh.pageserver,
         moving: fresh.moving,
         moved_at: fresh.moved_at,
-        is_alone: fresh.is_alone,
         created_at: fresh.created_at,
         import: fresh.import.clone(),
         // Its source has the old major.
@@ -272,6 +275,17 @@ mod tests {
         assert!(catalog.is_cut_off(catalog.main_of("next").unwrap()));
         let import = catalog.import_of("next").unwrap();
         assert!(!import.follows && !import.branches_connect_out);
+    }
+
+    #[test]
+    fn the_successor_of_a_project_that_is_alone_gets_a_pageserver_to_itself() {
+        let mut catalog = before();
+        add_import(&mut catalog, "prod", TimelineId([12; 16]), false).unwrap();
+        let old = json!({ "is_alone": true, "pageserver": 1 });
+        catalog.projects.put(with(catalog.live_project("prod").unwrap(), &old));
+        catalog.succeed("next", "prod", Some("prod:main")).unwrap();
+        let own = catalog.live_project("next").unwrap().pageserver;
+        assert!(catalog.projects.is_reserved(own) && catalog.projects.count_on(own) == 1);
     }
 
     #[test]
