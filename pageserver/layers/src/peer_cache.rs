@@ -18,12 +18,11 @@ use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use types::{NodeId, Priority, TenantId, TimelineId};
+use types::{NodeId, TenantId, TimelineId};
 
 use crate::StorageError;
 use crate::layer_meta::LayerName;
 use crate::parts::disk::{PartCache, entries};
-use crate::parts::extents::{Seconds, Worth};
 use crate::parts::fetcher::Fetcher;
 use crate::parts::holders::{Holders, STRIPE_BYTES, in_stripes};
 use crate::parts::object::{Object, aligned};
@@ -34,11 +33,6 @@ const ANNOUNCED_TIME: Duration = Duration::from_secs(60);
 /// The stripes count as last used when the request this many before the newest came. So a few
 /// requests displace nothing that is in use.
 const REQUESTS_MAX: usize = 256;
-/// After an eviction nothing is copied for this long, unless all fits or the limit doubles. The
-/// room that the budget leaves for growth would otherwise be filled and emptied in turns.
-const EVICTION_PAUSE: Duration = Duration::from_secs(300);
-/// A layer that the object store has lost is asked for again after this long.
-const LOST_SECONDS: Seconds = 3600;
 /// Stripes that are copied in one update, and at the same time.
 const STRIPES_PER_UPDATE: usize = 512;
 const STRIPES_AT_ONCE: usize = 16;
@@ -82,8 +76,6 @@ struct State {
     timelines: BTreeMap<TimelineId, Announced>,
     /// When the last requests came, the newest first.
     requests: VecDeque<Instant>,
-    /// The count of evicted bytes, when it has last grown, and the limit at that time.
-    last_eviction: (u64, Option<(Instant, u64)>),
 }
 
 /// The stripes of one node.
@@ -186,7 +178,7 @@ impl PeerCache {
         }
         cache.evict().await;
 
-        if self.has_lately_evicted(limit) && needed > cache.room() {
+        if cache.has_lately_evicted() && needed > cache.room() {
             return Ok(false);
         }
         let mut room = Some(cache.room());
@@ -194,8 +186,8 @@ impl PeerCache {
             room = room.and_then(|left| left.checked_sub(stripe.end - stripe.start));
             room.is_some()
         });
-        let copies =
-            Vec::from_iter(fitting.map(|(object, stripe)| self.copy(object, stripe).boxed()));
+        let copy = async |(object, stripe)| self.fetcher.copy_ahead(&object, stripe).await;
+        let copies = Vec::from_iter(fitting.map(|piece| copy(piece).boxed()));
         let is_full_batch = copies.len() == STRIPES_PER_UPDATE;
         stream::iter(copies).buffer_unordered(STRIPES_AT_ONCE).try_collect::<()>().await?;
         Ok(is_full_batch)
@@ -237,15 +229,6 @@ impl PeerCache {
         missing
     }
 
-    fn has_lately_evicted(&self, limit: u64) -> bool {
-        let evicted = self.fetcher.cache.evicted_bytes.load(Relaxed);
-        let last = &mut self.state.lock().last_eviction;
-        if last.0 != evicted {
-            *last = (evicted, Some((Instant::now(), limit)));
-        }
-        last.1.is_some_and(|(at, then)| at.elapsed() < EVICTION_PAUSE && limit / 2 <= then)
-    }
-
     /// Drops what the timeline no longer has, and the stripes that now belong to other nodes.
     async fn take_over(&self, id: TimelineId, Announcement { holders, layers }: Announcement) {
         let cache = &self.fetcher.cache;
@@ -276,21 +259,6 @@ impl PeerCache {
             .lock()
             .timelines
             .insert(id, Announced { at: Instant::now(), holders, layers: all });
-    }
-
-    async fn copy(&self, object: Arc<Object>, stripe: Range<u64>) -> Result<(), StorageError> {
-        let cache = &self.fetcher.cache;
-        match self.fetcher.fill(&object, stripe.clone(), Priority::Background, Worth::Spare).await {
-            // A merge has replaced it since, or it is lost. The scrub reports that.
-            Err(StorageError::Corrupt(_)) => {
-                object.postponed_until.store(cache.now() + LOST_SECONDS, Relaxed);
-                Ok(())
-            }
-            Ok(()) if cache.missing_bytes(&object, &stripe) > 0 => Err(StorageError::Unavailable(
-                format!("{} takes no more copies", self.dir.display()).into(),
-            )),
-            outcome => outcome,
-        }
     }
 }
 

@@ -14,6 +14,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use parking_lot::{Mutex, MutexGuard};
@@ -25,6 +26,10 @@ use super::extents::{Extents, FileId, Seconds, Use, Worth};
 use super::object::{Object, UNIT, aligned, file_id};
 use crate::local_file::read_range;
 
+/// After an eviction nothing is copied ahead for this long, unless the limit doubles. The room that
+/// the budget leaves for growth would otherwise be filled and emptied in turns.
+const EVICTION_PAUSE: Duration = Duration::from_secs(300);
+
 /// The parts of layers that the local disk has.
 pub struct PartCache {
     /// Never locked during IO, so readers do not wait for writers.
@@ -35,6 +40,8 @@ pub struct PartCache {
     pub limit: AtomicU64,
     /// The bytes that were removed to make room.
     pub evicted_bytes: AtomicU64,
+    /// When that last happened, and the limit at that time.
+    last_eviction: Mutex<Option<(Instant, u64)>>,
     opened_at: Instant,
 }
 
@@ -46,6 +53,7 @@ impl PartCache {
             paths: Mutex::default(),
             limit: AtomicU64::new(limit),
             evicted_bytes: AtomicU64::new(0),
+            last_eviction: Mutex::default(),
             opened_at: Instant::now(),
         });
         let finding = cache.change(move |files| {
@@ -60,6 +68,13 @@ impl PartCache {
         });
         finding.await;
         cache
+    }
+
+    /// Whether copying ahead has to pause: see [`EVICTION_PAUSE`].
+    pub fn has_lately_evicted(&self) -> bool {
+        let limit = self.limit.load(Relaxed);
+        let last = *self.last_eviction.lock();
+        last.is_some_and(|(at, then)| at.elapsed() < EVICTION_PAUSE && limit / 2 <= then)
     }
 
     /// What is cached.
@@ -345,6 +360,7 @@ impl Files<'_> {
                 return Ok(());
             };
             self.cache.evicted_bytes.fetch_add(range.end - range.start, Relaxed);
+            *self.cache.last_eviction.lock() = Some((Instant::now(), limit));
             self.free(file, range)?;
         }
     }

@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep, timeout};
 use types::{HasCause as _, Message, Priority};
 
 use super::disk::PartCache;
-use super::extents::{FileId, Worth};
+use super::extents::{FileId, Seconds, Worth};
 use super::object::{Object, aligned};
 use super::peers::Sharing;
 use super::requests::{self, Delays, REQUEST_BYTES_MAX};
@@ -33,6 +33,8 @@ const PERMITS: u32 = 128;
 const GATHERING_MAX: Duration = Duration::from_millis(10);
 /// A request of this age may hang. No further reader waits for it, and it ends with its last one.
 const STALE: Duration = Duration::from_secs(2);
+/// A layer that the object store has lost is copied ahead again after this long.
+const LOST_SECONDS: Seconds = 3600;
 
 type Answer = Option<Result<Bytes, StorageError>>;
 
@@ -223,6 +225,27 @@ impl Fetcher {
         }
         self.cache.touch(object, &range, worth);
         Ok(())
+    }
+
+    /// The same for bytes that no reader has asked for. Fails if the cache does not take them.
+    pub async fn copy_ahead(
+        self: &Arc<Self>,
+        object: &Arc<Object>,
+        range: Range<u64>,
+    ) -> Result<(), StorageError> {
+        match self.fill(object, range.clone(), Priority::Background, Worth::Spare).await {
+            // A merge has replaced it since, or it is lost, which the scrub reports. It must not
+            // hold up the others.
+            Err(StorageError::Corrupt(_)) => {
+                object.postponed_until.store(self.cache.now() + LOST_SECONDS, Relaxed);
+                Ok(())
+            }
+            Ok(()) if self.cache.missing_bytes(object, &range) > 0 => {
+                let message = format!("{} takes no more bytes", object.path.display());
+                Err(StorageError::Unavailable(message.into()))
+            }
+            outcome => outcome,
+        }
     }
 
     /// Why reads get nothing from the object store, if they are trying.

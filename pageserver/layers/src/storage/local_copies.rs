@@ -8,11 +8,10 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use futures::{FutureExt as _, StreamExt as _, stream};
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 use types::{Backoff, Priority, TimelineId};
 
 use super::Storage;
-use crate::StorageError;
 use crate::context::Context;
 use crate::layer::Layer;
 use crate::layer_meta::LayerMeta;
@@ -28,11 +27,6 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const FAILURE_DELAYS: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 /// A timeline counts as in use for this long after [`Storage::want_copies`].
 const WANTED_SECONDS: Seconds = 10;
-/// After an eviction no layer is copied for this long, unless the limit doubles. The room that the
-/// budget leaves for growth would otherwise be filled and emptied in turns.
-const EVICTION_PAUSE: Duration = Duration::from_secs(300);
-/// A layer that the object store has lost is asked for again after this long.
-const LOST_SECONDS: Seconds = 3600;
 /// One round in this many checks whether somebody has deleted files of the cache.
 const ROUNDS_PER_CHECK: u64 = 10;
 /// Layers whose indexes are fetched at the same time.
@@ -176,10 +170,7 @@ pub async fn copy_small(timeline: &Timeline) {
 pub async fn copy_ahead(storage: Weak<Storage>, context: Arc<Context>) {
     let cache = context.parts();
     // Copying gives way to scans and warming, which would fetch the same bytes a second time.
-    let activity =
-        || (cache.evicted_bytes.load(Relaxed), context.fetcher.counters.bulk_misses.load(Relaxed));
-    let mut evicted_bytes = 0;
-    let mut last_eviction = None;
+    let activity = || context.fetcher.counters.bulk_misses.load(Relaxed);
     let mut delays = FAILURE_DELAYS;
     for round in 1.. {
         let before = activity();
@@ -191,13 +182,8 @@ pub async fn copy_ahead(storage: Weak<Storage>, context: Arc<Context>) {
         }
         let mut has_succeeded = fetch_indexes(&context, &layers, u64::MAX).await;
 
-        let limit = cache.limit.load(Relaxed);
-        if std::mem::replace(&mut evicted_bytes, before.0) != before.0 {
-            last_eviction = Some((Instant::now(), limit));
-        }
-        last_eviction.take_if(|(at, then)| at.elapsed() > EVICTION_PAUSE || limit / 2 > *then);
         let may_go_on =
-            || last_eviction.is_none() && activity() == before && storage.strong_count() > 0;
+            || !cache.has_lately_evicted() && activity() == before && storage.strong_count() > 0;
         has_succeeded &= copy_layers(&context, layers, &may_go_on).await;
         if has_succeeded {
             delays.reset();
@@ -241,16 +227,7 @@ async fn copy_layers(
         if !may_go_on() || object.is_deleted.load(Relaxed) {
             return true;
         }
-        match context.fetcher.fill(&object, piece.clone(), Priority::Background, Worth::Spare).await
-        {
-            Ok(()) => cache.missing_bytes(&object, &piece) == 0,
-            // A lost object must not hold up the others. The scrub reports it.
-            Err(StorageError::Corrupt(_)) => {
-                object.postponed_until.store(cache.now() + LOST_SECONDS, Relaxed);
-                true
-            }
-            Err(_) => false,
-        }
+        context.fetcher.copy_ahead(&object, piece).await.is_ok()
     };
     let copies = Vec::from_iter(pieces.into_iter().map(|piece| copy(piece).boxed()));
     stream::iter(copies).buffer_unordered(PIECES_AT_ONCE).all(std::future::ready).await
