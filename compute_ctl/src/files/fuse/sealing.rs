@@ -2,10 +2,12 @@
 //! them.
 
 use std::fs::File;
-use std::io;
+use std::io::{self, Read as _};
 use std::path::Path;
 
 use pagefs::{LoggedFile, UnloggedFile};
+use rustix::fs::{SeekFrom, seek};
+use rustix::io::Errno;
 use types::Fork;
 
 use super::files::Files;
@@ -50,9 +52,59 @@ pub fn link_unlogged(files: &Files, directory: &Path) -> io::Result<Vec<Unlogged
     Ok(linked)
 }
 
-/// The CRC-32C of a whole file.
+/// The CRC-32C of a whole file. It does not read the holes that spilled pages have left, which may
+/// be far larger than the disk.
 pub fn checksum(path: &Path) -> io::Result<u32> {
-    let mut sum = crc32c::Crc32cWriter::new(io::sink());
-    io::copy(&mut io::BufReader::with_capacity(1 << 20, File::open(path)?), &mut sum)?;
-    Ok(sum.crc32c())
+    let file = File::open(path)?;
+    let len = file.metadata()?.len();
+    let mut sum = 0;
+    let mut at = 0;
+    while at < len {
+        let start = match seek(&file, SeekFrom::Data(at)) {
+            Err(Errno::NXIO) => len,
+            found => found?,
+        };
+        // The sum is kept inverted. Without that, zeros only shift it.
+        sum = !crc32c::crc32c_combine(!sum, 0, (start - at) as usize);
+        if start == len {
+            break;
+        }
+
+        at = seek(&file, SeekFrom::Hole(start))?;
+        seek(&file, SeekFrom::Start(start))?;
+        let mut writer = crc32c::Crc32cWriter::new_with_seed(io::sink(), sum);
+        io::copy(
+            &mut io::BufReader::with_capacity(1 << 20, (&file).take(at - start)),
+            &mut writer,
+        )?;
+        sum = writer.crc32c();
+    }
+    Ok(sum)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::FileExt as _;
+
+    use super::*;
+
+    #[test]
+    fn holes_count_as_zeros_and_are_not_read() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let is_right = || {
+            checksum(file.path()).unwrap() == crc32c::crc32c(&std::fs::read(file.path()).unwrap())
+        };
+        assert!(is_right());
+        for offset in [70_000, 300_001, 0] {
+            file.as_file().write_all_at(b"a page", offset).unwrap();
+            assert!(is_right(), "{offset}");
+        }
+        file.as_file().set_len(1 << 20).unwrap();
+        assert!(is_right());
+
+        // Reading this much would outlast the test's time.
+        let before = checksum(file.path()).unwrap();
+        file.as_file().set_len(1 << 43).unwrap();
+        assert_ne!(checksum(file.path()).unwrap(), before);
+    }
 }
