@@ -22,12 +22,12 @@ const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// These queries are no business of the users' logs, and must not wait for a quorum.
 const OPTIONS: &str = "-c log_statement=none -c synchronous_commit=local";
 
-/// All other transactions, including those without an id. A replica's recovery counts as one
-/// transaction that never ends, and needs no difference.
+/// All other transactions, including those without an id. Those of a replica need no difference:
+/// its pages have only what WAL describes, and hints.
 const TRANSACTIONS: &str = "\
     SELECT virtualxid FROM pg_catalog.pg_locks \
     WHERE locktype = 'virtualxid' AND granted AND pid <> pg_catalog.pg_backend_pid() \
-    AND pid NOT IN (SELECT pid FROM pg_catalog.pg_stat_activity WHERE backend_type = 'startup')";
+    AND NOT pg_catalog.pg_is_in_recovery()";
 /// The end of the WAL so far. A primary's transaction takes an id, so that its commit record
 /// follows that position, and is flushed.
 const END_OF_WAL: &str = "\

@@ -14,7 +14,11 @@ const REPLICA: &str = "replica-main";
 
 /// Makes the kernel forget the pages of the mount, so that the next read goes to the compute.
 fn drop_kernels_cache(cluster: &Cluster) {
-    let local_dir = cluster.process(MAIN)["local_dir"].as_str().expect("a directory").to_owned();
+    drop_kernels_cache_of(cluster, MAIN);
+}
+
+fn drop_kernels_cache_of(cluster: &Cluster, id: &str) {
+    let local_dir = cluster.process(id)["local_dir"].as_str().expect("a directory").to_owned();
     for entry in
         std::fs::read_dir(format!("{local_dir}/data/base/5")).expect("a database").flatten()
     {
@@ -144,6 +148,32 @@ fn differences_are_forgotten_when_no_transaction_needs_them() {
             && cluster.cache_figure(MAIN, "unevictable_bytes") < 700 << 10
     });
     assert_eq!(cluster.sql("main", "SELECT sum(i) FROM t"), "20483200");
+}
+
+/// A replica does not spill, so nothing that its queries do may pin its disk.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_transaction_on_a_replica_pins_no_differences() {
+    let cluster = Cluster::start(&[]);
+    cluster.configure("compute", "settings = { shared_buffers = \"1MB\" }");
+    cluster.limit_caches(1);
+    let replica = cluster.start_replica();
+    let report = Cluster::connect(&replica).await.expect("a connection");
+    report.batch_execute("BEGIN; SELECT 1").await.expect("a transaction");
+
+    // As above, the query's hint bits make 800 KiB of differences.
+    cluster.sql(
+        "main",
+        "CREATE TABLE t (i int, pad char(500) DEFAULT '') WITH (fillfactor = 10, \
+         autovacuum_enabled = off); INSERT INTO t SELECT generate_series(1, 6400)",
+    );
+    eventually("it has arrived", || query(&replica, "SELECT to_regclass('t')") == "t");
+    assert_eq!(number(&report, "SELECT sum(i) FROM t").await, 20_483_200);
+    eventually("next to nothing is left", || {
+        drop_kernels_cache_of(&cluster, REPLICA);
+        cluster.cache_figure(REPLICA, "evicted_bytes") > 49 << 20
+            && cluster.cache_figure(REPLICA, "unevictable_bytes") < 700 << 10
+    });
+    assert_eq!(number(&report, "SELECT sum(i) FROM t").await, 20_483_200);
 }
 
 /// Hazard H-S28. The object store is on the same disk, so nothing can spill.
