@@ -11,7 +11,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Runtime;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::Cluster;
+use crate::{Cluster, Disk};
 
 /// A connection may make up for this much time that it has not used.
 const BURST: Duration = Duration::from_millis(5);
@@ -90,6 +90,13 @@ impl FarStore {
         let store = format!("s3://{BUCKET}/far");
         let environment = self.environment().map(|(name, value)| (name.to_owned(), value));
         Cluster::start_with(&[&["--object-store", &store], arguments].concat(), environment.into())
+    }
+
+    /// The same with all local files on `disk`.
+    pub fn start_cluster_on(&self, disk: Disk) -> Cluster {
+        let environment = self.environment().map(|(name, value)| (name.to_owned(), value));
+        let store = format!("s3://{BUCKET}/far");
+        Cluster::prepare(environment.into()).up_on(disk, &["--object-store", &store])
     }
 
     /// A plain client for the objects below `prefix`. Those of the cluster are below `far`.

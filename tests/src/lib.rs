@@ -149,11 +149,14 @@ impl Cluster {
 
     /// As [`Cluster::start`], with all files of the cluster on `disk`.
     pub fn start_on(disk: Disk, arguments: &[&str]) -> Cluster {
-        let mut cluster = Cluster::prepare(Vec::new());
-        cluster.dir = disk.path.join("cluster");
-        cluster.disk = Some(disk);
-        cluster.varve(&[&["up"], arguments].concat());
-        cluster
+        Cluster::prepare(Vec::new()).up_on(disk, arguments)
+    }
+
+    fn up_on(mut self, disk: Disk, arguments: &[&str]) -> Cluster {
+        self.dir = disk.path.join("cluster");
+        self.disk = Some(disk);
+        self.varve(&[&["up"], arguments].concat());
+        self
     }
 
     /// Starts a cluster that was stored elsewhere, at another time. `archive` is a `.tar.zst` of

@@ -12,6 +12,7 @@ use tokio::time::Instant;
 use types::{HasCause as _, Lsn, Message, TimelineId};
 use wire::problems::{ProblemCode, Problems};
 
+use crate::shared::scratch::Scratch;
 use crate::timeline::entry::{Entry, EntryState};
 use crate::timeline::{CopyProgress, StopReason};
 
@@ -59,7 +60,7 @@ pub struct Observation {
 
 impl Observation {
     /// The state of a timeline now.
-    pub fn of(entry: &Entry) -> Observation {
+    pub fn of(entry: &Entry, scratch: &Scratch) -> Observation {
         let EntryState { trouble, lagging_slots, .. } = entry.state().clone();
         let Some(timeline) = entry.timeline.get() else {
             return Observation { cannot_open: trouble, ..Observation::default() };
@@ -68,7 +69,8 @@ impl Observation {
         let remote_consistent_lsn = timeline.uploaded_lsn();
         // A hidden timeline is not meant to ingest any further.
         let end = if timeline.store.is_hidden() { remote_consistent_lsn } else { Lsn::MAX };
-        let stats = timeline.store.stats();
+        let mut stats = timeline.store.stats();
+        stats.trouble.extend(scratch.trouble(entry.id).map(|why| ("reading spilled pages", why)));
         Observation {
             cannot_open: None,
             stop_reason: timeline.stop_reason().as_deref().cloned(),

@@ -53,7 +53,10 @@ async fn watch(timelines: Arc<Timelines>) {
 
         let entries = timelines.awake();
         entries.iter().for_each(|entry| start_tasks(&timelines, entry));
-        let observations = entries.iter().map(|entry| (entry.id, Observation::of(entry))).collect();
+        let observations = entries
+            .iter()
+            .map(|entry| (entry.id, Observation::of(entry, &context.scratch)))
+            .collect();
         monitor.update(started, &observations, &context.problems);
 
         sleep(WATCH_INTERVAL).await;

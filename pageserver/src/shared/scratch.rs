@@ -7,29 +7,67 @@
 //! A compute may write and delete only up to its own term. So a sweep that arrives late, or comes
 //! from a compute that was replaced, deletes nothing that a later one has written.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bucket::{Bucket, BucketError};
 use bytes::Bytes;
-use types::{TenantId, Term, TimelineId};
+use parking_lot::Mutex;
+use tokio::time::{Instant, timeout};
+use types::{HasCause as _, Message, TenantId, Term, TimelineId};
 use wire::cache::disk_space;
 use wire::scratch::{ScratchRequest, encode_ids};
 
 use crate::error::ReadError;
 
+/// A read that has no answer after this time counts as failing.
+const ANSWER_TIME: Duration = Duration::from_secs(2);
+/// A compute that still waits has asked again by then.
+const FAILURE_TIME: Duration = Duration::from_secs(10);
+
 /// The scratch objects of all timelines.
 pub struct Scratch {
     bucket: Arc<dyn Bucket>,
     tenant_id: TenantId,
+    /// Why the last read of a timeline has failed, and when.
+    failures: Mutex<BTreeMap<TimelineId, (Instant, Message)>>,
 }
 
 impl Scratch {
     /// Reads nothing yet.
     pub fn new(bucket: Arc<dyn Bucket>, tenant_id: TenantId) -> Scratch {
-        Scratch { bucket, tenant_id }
+        Scratch { bucket, tenant_id, failures: Mutex::default() }
+    }
+
+    /// Why the queries of a timeline wait for its objects, if they do.
+    pub fn trouble(&self, timeline_id: TimelineId) -> Option<Message> {
+        let mut failures = self.failures.lock();
+        failures.retain(|_, (at, _)| at.elapsed() < FAILURE_TIME);
+        failures.get(&timeline_id).map(|(_, why)| why.clone())
+    }
+
+    /// Waits for a request on which a query of the timeline waits, and notes its trouble.
+    async fn watch<T>(
+        &self,
+        timeline_id: TimelineId,
+        request: impl Future<Output = Result<T, BucketError>>,
+    ) -> Result<T, BucketError> {
+        let note = |why| self.failures.lock().insert(timeline_id, (Instant::now(), why));
+        let mut request = std::pin::pin!(request);
+        loop {
+            let Ok(outcome) = timeout(ANSWER_TIME, &mut request).await else {
+                note(bucket::outage::no_answer(&self.bucket.address(), ANSWER_TIME));
+                continue;
+            };
+            match &outcome {
+                Ok(_) | Err(BucketError::NotFound(_)) => self.failures.lock().remove(&timeline_id),
+                Err(error) => note(error.to_message()),
+            };
+            return outcome;
+        }
     }
 
     fn folder(&self, timeline_id: TimelineId) -> String {
@@ -56,7 +94,7 @@ impl Scratch {
                 Ok(Bytes::new())
             }
             ScratchRequest::Get { id, range } => {
-                self.get(&folder, &key(id), range.start.into()..range.end.into()).await
+                self.get(timeline_id, &key(id), range.start.into()..range.end.into()).await
             }
             ScratchRequest::Sweep { before, needed } => {
                 let keys = self.bucket.list(&folder, usize::MAX).await?;
@@ -71,12 +109,17 @@ impl Scratch {
     }
 
     /// An object that ends too early counts as missing, since asking again would not help.
-    async fn get(&self, folder: &str, key: &str, range: Range<u64>) -> Result<Bytes, ReadError> {
-        let error = match self.bucket.get_range(key, range.clone()).await {
+    async fn get(
+        &self,
+        timeline_id: TimelineId,
+        key: &str,
+        range: Range<u64>,
+    ) -> Result<Bytes, ReadError> {
+        let error = match self.watch(timeline_id, self.bucket.get_range(key, range.clone())).await {
             Ok(bytes) => return Ok(bytes),
             Err(error) => error,
         };
-        let sizes = self.bucket.sizes(folder).await?;
+        let sizes = self.bucket.sizes(&self.folder(timeline_id)).await?;
         if sizes.iter().any(|(other, len)| other == key && *len >= range.end) {
             return Err(ReadError::busy(error.to_string()));
         }
@@ -106,6 +149,26 @@ mod tests {
     use wire::scratch::{decode_ids, first_id};
 
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_read_that_waits_is_trouble_until_one_succeeds_or_nobody_asks() {
+        let dir = tempfile::tempdir().unwrap();
+        let bucket = bucket::open(dir.path().to_str().unwrap()).await.unwrap();
+        let scratch = Scratch::new(bucket, TenantId([1; 16]));
+        let [own, other] = [2, 3].map(|byte| TimelineId([byte; 16]));
+        let wait = async || {
+            let silent = std::future::pending::<Result<(), _>>();
+            timeout(FAILURE_TIME * 2, scratch.watch(own, silent)).await.unwrap_err();
+            assert!(scratch.trouble(own).is_some() && scratch.trouble(other).is_none());
+        };
+
+        wait().await;
+        scratch.watch(own, async { Ok(()) }).await.unwrap();
+        assert!(scratch.trouble(own).is_none());
+        wait().await;
+        tokio::time::sleep(FAILURE_TIME).await;
+        assert!(scratch.trouble(own).is_none());
+    }
 
     /// Hazard H-S36.
     #[tokio::test]

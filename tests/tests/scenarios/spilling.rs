@@ -2,12 +2,14 @@
 
 use std::path::PathBuf;
 use std::process::Command;
+use std::time::Duration;
 
-use harness::{Cluster, Disk, eventually, metric, postgres_tool};
+use harness::{AFTER_FAULTS, Cluster, Disk, Distance, FarStore, eventually, metric, postgres_tool};
 use tempfile::TempDir;
 
 const MAIN: &str = "endpoint-main";
 const MIB: u64 = 1 << 20;
+const WHOLE: &str = "SELECT count(*) FROM u WHERE s = repeat(md5(i::text), 30)";
 
 /// A cluster whose object store is on another disk than its caches.
 struct Short {
@@ -23,15 +25,6 @@ impl Short {
         let cluster = Cluster::start_on(Disk::new(1 << 30).expect("a disk"), &arguments);
         cluster.configure("compute", "settings = { shared_buffers = \"8MB\" }");
         Short { cluster, store }
-    }
-
-    /// Fills the disk but for `mib` MiB above what caches must leave.
-    fn leave(&self, mib: u64) {
-        let room = wire::cache::disk_space(&self.cluster.dir).expect("a disk").room_for_caches(0);
-        let mut filling = Command::new("fallocate");
-        filling.args(["-l", &(room - mib * MIB).to_string()]);
-        let status = filling.arg(self.cluster.dir.with_file_name("ballast")).status();
-        assert!(status.expect("fallocate runs").success());
     }
 
     fn objects(&self) -> Vec<PathBuf> {
@@ -50,6 +43,15 @@ impl Short {
     }
 }
 
+/// Fills the disk but for `mib` MiB above what caches must leave.
+fn leave(cluster: &Cluster, mib: u64) {
+    let room = wire::cache::disk_space(&cluster.dir).expect("a disk").room_for_caches(0);
+    let mut filling = Command::new("fallocate");
+    filling.args(["-l", &(room - mib * MIB).to_string()]);
+    let status = filling.arg(cluster.dir.with_file_name("ballast")).status();
+    assert!(status.expect("fallocate runs").success());
+}
+
 /// Rows of a page each.
 fn rows(count: u32) -> String {
     format!(
@@ -60,10 +62,9 @@ fn rows(count: u32) -> String {
 
 #[test]
 fn unlogged_tables_outgrow_the_disk_outlive_a_clean_stop_and_leave_nothing_behind() {
-    const WHOLE: &str = "SELECT count(*) FROM u WHERE s = repeat(md5(i::text), 30)";
     let short = Short::start();
     let cluster = &short.cluster;
-    short.leave(48);
+    leave(&short.cluster, 48);
     short.sql(&format!("CREATE UNLOGGED TABLE u WITH {}; CREATE INDEX ON u (i)", rows(40_000)));
     assert!(metric(&cluster.metrics(MAIN), "varve_compute_cache_spilled_bytes") > 150 * MIB);
 
@@ -94,7 +95,7 @@ fn unlogged_tables_outgrow_the_disk_outlive_a_clean_stop_and_leave_nothing_behin
 #[test]
 fn temporary_tables_spill_and_their_objects_go_after_a_crash_or_a_restore() {
     let short = Short::start();
-    short.leave(48);
+    leave(&short.cluster, 48);
     let holding = format!(
         "CREATE TEMPORARY TABLE t WITH {}; CREATE TABLE sum AS SELECT sum(i) FROM t; COMMIT; \
          SELECT pg_sleep(600)",
@@ -118,6 +119,33 @@ fn temporary_tables_spill_and_their_objects_go_after_a_crash_or_a_restore() {
     short.cluster.varve(&["branch", "restore", "main", "--at", &lsn]);
     assert!(!objects.is_empty());
     eventually("those are deleted too", || !objects.iter().any(|object| object.exists()));
+}
+
+#[test]
+fn pages_spill_to_a_far_store_and_an_outage_only_holds_up_their_readers() {
+    let store = FarStore::start("127.0.0.1", Distance::S3);
+    let cluster = store.start_cluster_on(Disk::new(1 << 30).expect("a disk"));
+    cluster.configure("compute", "settings = { shared_buffers = \"8MB\" }");
+    cluster.sql("main", "CREATE TABLE t (i int); INSERT INTO t VALUES (1)");
+    leave(&cluster, 48);
+    cluster.sql("main", &format!("CREATE UNLOGGED TABLE u WITH {}", rows(25_000)));
+    assert!(metric(&cluster.metrics(MAIN), "varve_compute_cache_spilled_bytes") > 64 * MIB);
+    // The kernel's cache ends with the mount.
+    cluster.varve(&["endpoint", "restart"]);
+
+    let url = cluster.url("main");
+    let insert = || harness::query(&url, "INSERT INTO t VALUES (1) RETURNING i");
+    assert_eq!(insert(), "1");
+    cluster.expect_errors(AFTER_FAULTS);
+    store.set_distance(Distance { delay: Duration::from_secs(20), ..Distance::S3 });
+    // The test must end if it fails, so this thread is not scoped.
+    let own_url = url.clone();
+    let reader = std::thread::spawn(move || harness::query(&own_url, WHOLE));
+    cluster.await_problem("cannot be used: it does not answer");
+    assert_eq!(insert(), "1");
+    assert!(!reader.is_finished());
+    store.set_distance(Distance::S3);
+    assert_eq!(reader.join().expect("it ends"), "25000");
 }
 
 /// A GIN index is logged only when it is whole.
