@@ -69,3 +69,38 @@ async fn serve_connection(
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use types::{NodeId, TenantId, TimelineId};
+    use wire::auth::{Issuer, Scope};
+    use wire::client::Client;
+    use wire::sockets::Sockets;
+
+    use super::*;
+
+    /// Hazard H-S37.
+    #[tokio::test]
+    async fn only_a_token_of_storage_gets_parts() {
+        let dir = tempfile::tempdir().unwrap();
+        let bucket = bucket::open(dir.path().to_str().unwrap()).await.unwrap();
+        let tenant_id = TenantId([1; 16]);
+        let cache = PeerCache::open(bucket, tenant_id, NodeId(1), dir.path().join("parts")).await;
+        let sockets = Sockets::default();
+        let listener = Listener::bind("127.0.0.1:0", &sockets).await.unwrap();
+        let address = sockets.role_address(listener.address());
+        let issuer = Issuer::generate();
+        tokio::spawn(serve(Arc::new(cache), listener, issuer.verifier(tenant_id)));
+
+        let own = Some(TimelineId([2; 16]));
+        for (scope, timeline_id) in
+            [(Scope::Storage, None), (Scope::Compute, own), (Scope::Replica, own)]
+        {
+            let token = issuer.issue("test", scope, tenant_id, timeline_id, 60);
+            let client = Client::connect(&address, &[("user", "varve")], &token).await.unwrap();
+            let refusal = client.copy_both(COMMAND).await.err().map(|error| error.to_string());
+            let is_refused = refusal.map(|words| words.contains("does not cover"));
+            assert_eq!(is_refused, timeline_id.map(|_id| true), "{scope:?}");
+        }
+    }
+}

@@ -31,7 +31,16 @@ fn a_project_larger_than_a_cache_is_read_from_all_hosts_and_gets_a_pageserver_to
     in_own_network(async {
         let mut hosts = Hosts::start_far_with(3, "cache_mib = 40\n");
         hosts.varve(1, &["project", "create", "large", "--superuser"]);
+
+        // A pageserver that has had the project before may have a copy of its slots of that time.
+        let branches = hosts.varve(1, &["branch", "list", "--project=large", "--json"]);
+        let timeline = &serde_json::from_str::<Value>(&branches).unwrap()[0]["timeline_id"];
+        let copies = hosts.dir(hosts.host_of("pageserver")).join("pageserver/data/for-outages");
+        let slots = copies.join(format!("{}.slots", timeline.as_str().unwrap()));
+        std::fs::write(&slots, "stale").unwrap();
         hosts.varve(1, &["project", "move", "large", "--to", "pageserver"]);
+        assert_ne!(std::fs::read(slots).unwrap_or_default(), b"stale");
+
         hosts.varve(1, &["config", "set", "--project", "large", "shared_buffers", "1MB"]);
         sql(&hosts, "large:main", FILL);
         eventually("two hosts hold parts", || of_peers(&hosts, "bytes").len() >= 2);

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::time::Duration;
 
 use layers::{Origin, Storage, StorageConfig, StorageError};
 use serde_json::{Value, json};
@@ -19,6 +20,32 @@ async fn a_pageserver_that_is_offline_hands_nothing_over() {
     let offline = Storage::open(config, site.bucket.clone(), Arc::new(Append)).await.unwrap();
     let outcome = offline.hand_over(&[root.id()], NEXT, &|same| Ok(same.clone())).await;
     assert!(matches!(outcome, Err(StorageError::Unavailable(_))), "{outcome:?}");
+}
+
+/// The call has failed, and the timeline was opened here again while its manifest was in flight.
+#[tokio::test(start_paused = true)]
+async fn a_late_put_of_a_hand_over_is_not_taken_for_another_pageservers() {
+    let (site, root) = Site::new().await;
+    root.flush().await.unwrap();
+    let same = |same: &Value| Ok(same.clone());
+    let ids = [root.id()];
+    site.bucket.holds_manifest_puts.store(true, Relaxed);
+    let handing = site.storage.hand_over(&ids, NEXT, &same);
+    assert!(tokio::time::timeout(Duration::from_secs(1), handing).await.is_err());
+    site.bucket.holds_manifest_puts.store(false, Relaxed);
+
+    let objects = &site.bucket.objects;
+    let key = objects.lock().keys().find(|key| key.contains("/manifests/")).unwrap().clone();
+    let late = objects.lock().remove(&key).unwrap();
+    site.bucket.refuses_manifests.store(true, Relaxed);
+    let again = site.storage.open_timeline(id(1)).await.unwrap();
+    objects.lock().insert(key, late);
+    site.bucket.refuses_manifests.store(false, Relaxed);
+    assert!(matches!(again.flush().await, Err(StorageError::Fenced { .. })));
+
+    assert_eq!(site.storage.close_overtaken(id(1)).await.unwrap(), ids);
+    let opened = site.storage.open_timeline(id(1)).await;
+    assert!(matches!(opened, Err(StorageError::Foreign { .. })));
 }
 
 #[tokio::test(start_paused = true)]
@@ -50,7 +77,7 @@ async fn a_family_moves_whole_wherever_the_store_fails() {
         let count = |before: &Value| Ok(json!(before.as_u64().unwrap_or_default() + 1));
         let hand_over = async || site.storage.hand_over(&[id(2), id(9)], NEXT, &count).await;
         site.bucket.puts_until_outage.store(puts, Relaxed);
-        let _ = tokio::time::timeout(std::time::Duration::from_secs(60), hand_over()).await;
+        let _ = tokio::time::timeout(Duration::from_secs(60), hand_over()).await;
         site.bucket.puts_until_outage.store(0, Relaxed);
         site.bucket.is_unreachable.store(false, Relaxed);
         assert_eq!(hand_over().await.unwrap().len(), 3);
