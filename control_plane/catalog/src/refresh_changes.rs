@@ -296,7 +296,11 @@ impl Catalog {
         // The failure of one with options of its own says nothing about the next that is due.
         let parameters = &operation.parameters;
         let has_options = ["keep_as", "add"].iter().any(|name| !parameters[name].is_null());
-        if has_options || !refresh::repeats_import(parameters) || self.has_switched(operation) {
+        if has_options
+            || operation.encrypted_source.is_some()
+            || !refresh::repeats_import(parameters)
+            || self.has_switched(operation)
+        {
             return;
         }
         let failure = operation.failure.clone();

@@ -1,10 +1,10 @@
 //! What `varve import` and `varve refresh` are told to copy.
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use catalog::refresh::SERVER_KIND;
 use clap::Args;
 use control::imports::{Server, recipe};
-use control::refresh::{Additions, NewRecipe};
+use control::refresh::{Additions, NewRecipe, Request};
 use import::dump_selection::Selection;
 
 use crate::cli::operations::dump::{self, ImportDump};
@@ -44,7 +44,7 @@ pub struct Input {
 }
 
 /// Options of the import of a dump.
-#[derive(Args, Default)]
+#[derive(Args)]
 #[command(next_help_heading = "Options for a dump")]
 struct DumpOptions {
     /// Also copy these databases.
@@ -82,14 +82,14 @@ struct DumpOptions {
 impl From<DumpOptions> for dump::Options {
     fn from(given: DumpOptions) -> dump::Options {
         dump::Options {
-            databases: given.database,
+            databases: rejoin(given.database),
             all_databases: given.all_databases,
             selection: Selection {
-                schemas: given.schema,
-                exclude_schemas: given.exclude_schema,
-                tables: given.table,
-                exclude_tables: given.exclude_table,
-                exclude_rows: given.exclude_table_data,
+                schemas: rejoin(given.schema),
+                exclude_schemas: rejoin(given.exclude_schema),
+                tables: rejoin(given.table),
+                exclude_tables: rejoin(given.exclude_table),
+                exclude_rows: rejoin(given.exclude_table_data),
                 ignore_grants: given.ignore_grants,
             },
             jobs: given.jobs,
@@ -98,8 +98,20 @@ impl From<DumpOptions> for dump::Options {
     }
 }
 
-/// The `options` of a dump as they are typed, with a space before each.
-pub fn in_words(options: &dump::Options) -> String {
+/// The names in a list that was split at each comma. A comma after a backslash is part of a name.
+fn rejoin(pieces: Vec<String>) -> Vec<String> {
+    let mut names: Vec<String> = Vec::new();
+    for piece in pieces {
+        match names.last_mut().filter(|last| last.ends_with('\\')) {
+            Some(last) => last.replace_range(last.len() - 1.., &format!(",{piece}")),
+            None => names.push(piece),
+        }
+    }
+    names
+}
+
+/// Each of the `options` of a dump with its value, as it is typed in a shell.
+pub fn as_typed(options: &dump::Options) -> Vec<String> {
     let selection = &options.selection;
     let lists = [
         ("database", &options.databases),
@@ -114,32 +126,16 @@ pub fn in_words(options: &dump::Options) -> String {
         ("ignore-grants", selection.ignore_grants),
         ("skip-unsupported", options.skip_unsupported),
     ];
-    let lists = lists.iter().filter(|(_, names)| !names.is_empty());
-    let switches = switches.iter().filter(|(_, is_given)| *is_given);
-    lists
-        .map(|(option, names)| format!(" --{option} {}", names.join(",")))
-        .chain(options.jobs.map(|jobs| format!(" --jobs {jobs}")))
-        .chain(switches.map(|(option, _)| format!(" --{option}")))
-        .collect()
-}
-
-/// The options of `last` that keep something out of a copy, and that `next` lacks.
-pub fn lost_limits(last: dump::Options, next: &Selection) -> dump::Options {
-    let Selection { schemas, exclude_schemas, tables, exclude_tables, exclude_rows, .. } =
-        last.selection;
-    let but = |names: Vec<String>, kept: &[String]| {
-        names.into_iter().filter(|name| !kept.contains(name)).collect()
-    };
-    let unless = |names, kept: &[String]| if kept.is_empty() { names } else { Vec::new() };
-    let selection = Selection {
-        schemas: unless(schemas, &next.schemas),
-        tables: unless(tables, &next.tables),
-        exclude_schemas: but(exclude_schemas, &next.exclude_schemas),
-        exclude_tables: but(exclude_tables, &next.exclude_tables),
-        exclude_rows: but(exclude_rows, &next.exclude_rows),
-        ignore_grants: false,
-    };
-    dump::Options { selection, ..dump::Options::default() }
+    let mut all = Vec::new();
+    for (option, names) in lists {
+        for name in names.iter().map(|name| name.replace(',', "\\,")) {
+            all.push(format!("--{option}={}", shlex::try_quote(&name).unwrap_or_default()));
+        }
+    }
+    all.extend(options.jobs.map(|jobs| format!("--jobs={jobs}")));
+    let given = switches.iter().filter(|(_, is_given)| *is_given);
+    all.extend(given.map(|(option, _)| format!("--{option}")));
+    all
 }
 
 /// The kinds of import.
@@ -155,21 +151,20 @@ pub enum Method {
 }
 
 impl Input {
-    /// Takes the options that are given without a source, and so for that of the last copy. The
-    /// second value is `--skip-unsupported`.
-    pub fn take_additions(&mut self) -> (Additions, bool) {
-        if self.source.is_some() {
-            return Default::default();
-        }
-        let given = std::mem::take(&mut self.of_dump);
-        let additions = Additions {
-            exclude_schemas: given.exclude_schema,
-            exclude_tables: given.exclude_table,
-            exclude_rows: given.exclude_table_data,
-            ignore_grants: given.ignore_grants,
-            jobs: given.jobs,
-        };
-        (additions, given.skip_unsupported)
+    /// Whether a source is named.
+    pub fn has_source(&self) -> bool {
+        self.source.is_some()
+    }
+
+    /// The server that is named, if any, and the options as additions to those of the last copy.
+    pub fn into_additions(self) -> anyhow::Result<(Option<Server>, Request)> {
+        let server = self.source.as_deref().map(source_server::read).transpose()?;
+        let server = server.map(|server| server.context("--same-options needs a running server"));
+        let dump::Options { selection, jobs, skip_unsupported, .. } = self.of_dump.into();
+        let Selection { exclude_schemas, exclude_tables, exclude_rows, ignore_grants, .. } =
+            selection;
+        let add = Additions { exclude_schemas, exclude_tables, exclude_rows, ignore_grants, jobs };
+        Ok((server.transpose()?, Request { add, skip_unsupported, ..Request::default() }))
     }
 
     /// `None` if no source was named.
@@ -223,5 +218,24 @@ impl Method {
             Method::DumpFile(file) => (recipe_of(session, &file)?, None),
             Method::Files(files) => (recipe_of(session, &files)?, None),
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::FromArgMatches as _;
+
+    use super::*;
+
+    #[test]
+    fn options_are_read_as_they_are_shown() {
+        let names = ["My Tab", "it's $x", "a,b", "-c"].map(String::from).into();
+        let selection = Selection { exclude_tables: names, ..Selection::default() };
+        let options = dump::Options { selection, jobs: Some(3), ..dump::Options::default() };
+
+        let words = shlex::split(&format!("varve {}", as_typed(&options).join(" "))).unwrap();
+        let matches = Input::augment_args(clap::Command::new("varve")).get_matches_from(words);
+        let input = Input::from_arg_matches(&matches).unwrap();
+        assert!(dump::Options::from(input.of_dump) == options);
     }
 }

@@ -1,6 +1,8 @@
 //! `varve refresh`
 
-use anyhow::ensure;
+use std::collections::BTreeSet;
+
+use anyhow::{Context as _, ensure};
 use catalog::DEFAULT_PROJECT;
 use catalog::operation::OperationState;
 use catalog::refresh::SERVER_KIND;
@@ -8,11 +10,12 @@ use clap::Args;
 use control::imports::Server;
 use control::refresh::{Copying, DUMP_KIND, RefreshInfo, Request, Schedule};
 use serde::Deserialize as _;
-use serde_json::json;
+use serde_json::Value;
 
 use crate::cli::database_role::printable;
 use crate::cli::duration::{self, Choice};
-use crate::cli::import_input::{self, Input, Method};
+use crate::cli::import_input::{Input, Method, as_typed};
+use crate::cli::operations::dump;
 use crate::cli::operations::watch::{self, Until};
 use crate::cli::{Options, Session, moment, print, print_json, project_path, warn};
 
@@ -30,6 +33,10 @@ pub struct Refresh {
     /// promoted or was written to is refused.
     #[arg(long, value_name = "OLD")]
     keep_as: Option<String>,
+    /// Keep the options of the last copy for the server that is named, as after a new password.
+    #[arg(long, requires = "source",
+        conflicts_with_all = ["dump", "follow", "max_rate", "accept_collations"])]
+    same_options: bool,
     /// Only show how old the copy is, and when the next one is made.
     #[arg(long, conflicts_with_all = ["every", "keep_as", "no_wait", "source"])]
     show: bool,
@@ -42,65 +49,70 @@ pub struct Refresh {
 
 impl Refresh {
     /// Returns once `main` has the new copy.
-    pub fn run(mut self, options: &Options) -> anyhow::Result<()> {
+    pub fn run(self, options: &Options) -> anyhow::Result<()> {
         let project = options.project();
         ensure!(project != DEFAULT_PROJECT, "name the imported project with --project");
         let session = Session::open(options)?;
-        let (add, skip_unsupported) = self.input.take_additions();
-        let adds = skip_unsupported || !add.is_empty();
-        if self.show {
-            ensure!(!adds, "--show makes no copy, so it takes no other option");
-            return show(&session, project, options);
-        }
-        let method = self.input.method()?;
-        if let Some(Choice(None)) = self.every {
-            ensure!(
-                method.is_none() && self.keep_as.is_none() && !adds,
-                "--every never makes no copy, so it takes no source and no other option"
-            );
-            let never = Schedule { every_seconds: None };
-            session.wait(session.api.put::<RefreshInfo>(&path_of(project)?, &never))?;
-            return show(&session, project, options);
+        if self.show || matches!(self.every, Some(Choice(None))) {
+            return self.run_without_copy(&session, project, options);
         }
 
-        warn_of_last_copy(&session, project, method.as_ref())?;
-        let recipe = method.map(|method| method.into_recipe(&session));
-        let (import, source) = recipe.transpose()?.unzip();
+        // If this fails, the refresh says better why it cannot be made.
+        let last = session.wait(session.api.get::<RefreshInfo>(&path_of(project)?, &[])).ok();
+        let (source, request) = if self.input.has_source() && !self.same_options {
+            let method = self.input.method()?.context("no source is named")?;
+            warn_of_lost_options(last.and_then(|last| last.dump_options), &method)?;
+            let (import, source) = method.into_recipe(&session)?;
+            (source, Request { import: Some(import), ..Request::default() })
+        } else {
+            let kind = last.as_ref().and_then(|last| last.kind.as_deref());
+            let has_login = matches!(kind, Some(SERVER_KIND | DUMP_KIND));
+            if has_login && !self.same_options && std::env::var_os("PGPASSWORD").is_some() {
+                warn("PGPASSWORD counts only if you name the source again, with --same-options");
+            }
+            self.input.into_additions()?
+        };
         let every_seconds = self.every.and_then(|choice| choice.0);
-        let request =
-            Request { keep_as: self.keep_as, every_seconds, import, skip_unsupported, add };
-        run(&session, project, (&request, source.flatten()), Until::of(self.no_wait), options)
+        let request = Request { keep_as: self.keep_as, every_seconds, ..request };
+        run(&session, project, (&request, source), Until::of(self.no_wait), options)
+    }
+
+    /// `--show` and `--every never`
+    fn run_without_copy(
+        self,
+        session: &Session,
+        project: &str,
+        options: &Options,
+    ) -> anyhow::Result<()> {
+        let is_alone = !self.input.has_source() && self.keep_as.is_none() && {
+            let (_, request) = self.input.into_additions()?;
+            request.add.is_empty() && !request.skip_unsupported
+        };
+        let option = if self.show { "--show" } else { "--every never" };
+        ensure!(is_alone, "{option} makes no copy, so it takes no source and no other option");
+        if !self.show {
+            let never = Schedule { every_seconds: None };
+            session.wait(session.api.put::<RefreshInfo>(&path_of(project)?, &never))?;
+        }
+        show(session, project, options)
     }
 }
 
-/// Says how a refresh by this `method`, or by the remembered one, may not do what the user expects.
-fn warn_of_last_copy(
-    session: &Session,
-    project: &str,
-    method: Option<&Method>,
-) -> anyhow::Result<()> {
-    // The refresh itself says better why it cannot be made.
-    let info = session.wait(session.api.get::<RefreshInfo>(&path_of(project)?, &[]));
-    let Ok(info) = info else { return Ok(()) };
-    let last = serde_json::from_value(info.dump_options.unwrap_or(json!({})))?;
-    let Some(method) = method else {
-        let has_login = matches!(info.kind.as_deref(), Some(SERVER_KIND | DUMP_KIND));
-        if has_login && std::env::var_os("PGPASSWORD").is_some() {
-            warn(printable(&format!(
-                "PGPASSWORD counts only if you name the source again, with all its options{}",
-                import_input::in_words(&last)
-            )));
-        }
-        return Ok(());
-    };
-
-    let next =
-        if let Method::Dump(_, next) = method { &next.selection } else { &Default::default() };
-    let lost = import_input::in_words(&import_input::lost_limits(last, next));
+/// Names the options of the `last` dump that a refresh by this `method` lacks.
+fn warn_of_lost_options(last: Option<Value>, method: &Method) -> anyhow::Result<()> {
+    let Some(last) = last else { return Ok(()) };
+    // Neither changes in silence what is copied.
+    let last =
+        dump::Options { jobs: None, skip_unsupported: false, ..serde_json::from_value(last)? };
+    let mut lost = as_typed(&last);
+    if let Method::Dump(_, next) = method {
+        let kept = BTreeSet::from_iter(as_typed(next));
+        lost.retain(|option| !kept.contains(option));
+    }
     if !lost.is_empty() {
         warn(printable(&format!(
-            "this refresh may copy more than the last one, since it lacks{lost}. If you do not \
-             want that, cancel it: 'main' stays as it is until the copy is whole"
+            "this refresh and later ones no longer have these options: {}",
+            lost.join(" ")
         )));
     }
     Ok(())
@@ -144,8 +156,8 @@ pub fn show(session: &Session, project: &str, options: &Options) -> anyhow::Resu
         print(format_args!("'{project}' has the data of {}.", moment::in_words(time)))?;
     }
     if let Some(remembered) = info.dump_options {
-        let words = import_input::in_words(&serde_json::from_value(remembered)?);
-        print(printable(&format!("Its dumps have these options:{words}")))?;
+        let typed = as_typed(&serde_json::from_value(remembered)?).join(" ");
+        print(printable(&format!("Its dumps have these options: {typed}")))?;
     }
     if let Some(failure) = &info.failure {
         let time = moment::in_words(failure.at);

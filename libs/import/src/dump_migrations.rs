@@ -38,7 +38,7 @@ FROM pg_type t JOIN pg_namespace n ON n.oid = typnamespace WHERE typtype = 'e'";
 ///
 /// - A sequence's key has the name of its table. A migration that changes both has waited for the
 ///   dump's lock on the table, and is harmless.
-/// - The key of its version has all else for which its row is usually written.
+/// - The key of its version has its file too, since a restart writes its row as a rename does.
 /// - A table's row type gets a new version when the table is renamed, and none from a `GRANT`.
 const UNLOCKED: &str = "\
 SELECT concat('value ', e.oid), e.xmin::text, nspname, typname
@@ -53,7 +53,7 @@ SELECT concat(key, ' ', c.oid, ' ', refobjid::regclass), state, nspname, relname
 FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
     LEFT JOIN pg_depend ON (classid, objid, refclassid) = (c.tableoid, c.oid, c.tableoid),
     LATERAL (VALUES ('sequence', format('%s %I', relnamespace, relname)),
-        (concat_ws(' ', 'version', relfilenode, relowner, relacl), c.xmin::text)) v (key, state)
+        ('version ' || relfilenode, c.xmin::text)) v (key, state)
 WHERE relkind = 'S' AND relpersistence <> 't'
 UNION ALL
 SELECT format('table %I.%I', nspname, relname), concat(relfilenode, ' ', t.xmin,
@@ -112,7 +112,7 @@ pub struct Schema {
     skipped: BTreeSet<String>,
     /// The relations whose rows it leaves out.
     left_out: BTreeSet<Name>,
-    /// The answer to [`OBJECTS`], without the relations that are part of an extension.
+    /// The answer to [`OBJECTS`], without sequences and the relations of extensions.
     objects: BTreeMap<Name, String>,
     /// The schemas from which rows are copied.
     with_rows: BTreeSet<String>,
@@ -150,7 +150,10 @@ impl Schema {
                 if (kind == "r" || kind == "S") && !left_out.contains(&name) {
                     with_rows.insert(name[0].clone());
                 }
-                objects.insert(name, state);
+                // Nothing locks a sequence, and a new one of its name is as good as a restart.
+                if kind != "S" {
+                    objects.insert(name, state);
+                }
             }
         }
         Ok(Schema {

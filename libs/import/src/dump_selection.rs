@@ -102,6 +102,15 @@ impl Selection {
         schemas.map(|name| format!("schema '{name}'")).chain(tables).collect()
     }
 
+    /// Whether tables are chosen, and each of them is left out again.
+    pub fn contradicts_itself(&self, databases: &[&Contents]) -> bool {
+        let copies_any = |one: &&Contents| {
+            let chosen = one.relations.values().filter(|own| own.is_among(&self.tables));
+            chosen.map(|own| self.extent(one, own)).any(|extent| extent != Extent::Nothing)
+        };
+        !self.tables.is_empty() && !databases.iter().any(copies_any)
+    }
+
     /// Whether anything in this schema can be copied.
     pub(crate) fn takes_schema(&self, name: &String) -> bool {
         (self.schemas.is_empty() || self.schemas.contains(name))
@@ -220,5 +229,19 @@ mod tests {
         assert!(selection("auth.users").unknown_names(&[&contents()]).is_empty());
         assert_eq!(selection("user").unknown_names(&[&contents()]), ["table 'user'"]);
         assert_eq!(selection("log").unknown_names(&[])[0], "schema 'auth'");
+    }
+
+    #[test]
+    fn a_choice_must_keep_one_of_its_tables() {
+        let contradicts = |tables: &[&str]| {
+            let tables = tables.iter().map(ToString::to_string).collect();
+            let exclude_schemas = vec!["auth".into()];
+            let selection = Selection { tables, exclude_schemas, ..Selection::default() };
+            selection.contradicts_itself(&[&contents()])
+        };
+        assert_eq!(
+            [&[][..], &["auth.users", "log"], &["auth.users"]].map(contradicts),
+            [false, false, true]
+        );
     }
 }

@@ -166,6 +166,10 @@ pub async fn survey(
     if let Some(unknown) = selection.unknown_names(&all).first() {
         bail!(UnknownName(unknown.clone()));
     }
+    ensure!(
+        !selection.contradicts_itself(&all),
+        "the other options leave out each table that --table names, so the copy would have none"
+    );
     let left = others.iter().map(|[name, _]| name.as_str());
     let left = Vec::from_iter(left.filter(|name| !chosen.iter().any(|one| one == name)));
     if !left.is_empty() {

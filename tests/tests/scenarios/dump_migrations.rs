@@ -40,15 +40,20 @@ impl Setup {
         Setup { source, cluster: Cluster::start(&[]) }
     }
 
-    /// Imports `project` without the rows of `log`, and runs the `migration` after the trial. There
-    /// `{checked}` waits for the next check. Returns whether the import is done, and its messages.
-    fn import(&self, project: &str, option: &str, migration: &str) -> (bool, String) {
-        let Setup { source, cluster } = self;
-        let log = source.path("log");
+    /// A script that runs `sql` after the next trial. There `{checked}` waits for the next check.
+    fn after_trial(&self, sql: &str) -> String {
+        let log = self.source.path("log");
         let seen = std::fs::metadata(&log).expect("a log").len();
         let checks = |count: u8| format!("CALL await_checks('{log}', {seen}, {count})");
-        let migration = migration.replace("{checked}", &checks(2));
-        let migration = format!("SET statement_timeout = '2min'; {}; {migration}", checks(1));
+        let sql = sql.replace("{checked}", &checks(2));
+        format!("SET statement_timeout = '2min'; {}; {sql}", checks(1))
+    }
+
+    /// Imports `project` without the rows of `log`, and runs the `migration` after the trial.
+    /// Returns whether the import is done, and its messages.
+    fn import(&self, project: &str, option: &str, migration: &str) -> (bool, String) {
+        let Setup { source, cluster } = self;
+        let migration = self.after_trial(migration);
         let url = source.url();
         let import = ["import", &url, "--project", project, "--dump", option];
         let output = std::thread::scope(|scope| {
@@ -123,13 +128,24 @@ fn sequences_are_watched_and_a_migration_that_waits_repeats_nothing() {
     setup.source.sql("DROP SEQUENCE c");
     setup.expect("undone", "--jobs=1", wait, "public.a has had a GRANT");
 
+    // The dump runs until the migration has locked what the last check reads.
+    let hold = "LOCK pg_largeobject; DO $$BEGIN
+            WHILE NOT EXISTS (SELECT FROM pg_locks WHERE relation = 'pg_extension'::regclass
+                              AND mode = 'AccessExclusiveLock') LOOP
+                PERFORM pg_sleep(0.01);
+            END LOOP;
+        END$$";
     for (project, migration) in [
         ("dropped", "DROP TABLE stage; CREATE TABLE stage (id serial)"),
-        ("restarted", "TRUNCATE stage RESTART IDENTITY; GRANT USAGE ON b TO mover"),
+        ("restarted", "TRUNCATE stage RESTART IDENTITY"),
         ("renamed", "ALTER TABLE stage RENAME TO old; ALTER SEQUENCE stage_id_seq RENAME TO n"),
     ] {
-        let (is_done, said) =
-            setup.import(project, "--jobs=1", &format!("{{checked}}; {migration}"));
+        let migration = format!("{{checked}}; CALL await_waiter(); LOCK pg_extension; {migration}");
+        let hold = setup.after_trial(hold);
+        let (is_done, said) = std::thread::scope(|scope| {
+            scope.spawn(|| setup.source.sql(&hold));
+            setup.import(project, "--jobs=1", &migration)
+        });
         assert!(is_done && !said.contains("repeated"), "{project}: {said}");
     }
 }

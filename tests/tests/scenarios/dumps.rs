@@ -78,15 +78,19 @@ fn what_cannot_be_made_is_named_before_any_row_is_copied() {
         assert!(String::from_utf8_lossy(&found).contains(words), "{words}");
     }
 
-    // An option without a source is added to those of the last dump.
-    let shown = cluster.varve(&["refresh", "--project=direct", "--ignore-grants"]);
-    let all = "--exclude-schema auth --exclude-table-data log --jobs 1 --ignore-grants --skip-";
+    // A new login keeps the options of the last dump, and further ones are added to them.
+    let stranger = source.url_of("nobody", "app");
+    let said = cluster.refused(&["refresh", &stranger, "--same-options", "--project=direct"]).1;
+    assert!(said.contains("asks for a password") && said.contains("For another login"), "{said}");
+    let same = [&source.admin(), "--same-options", "--project=direct", "--ignore-grants"];
+    let shown = cluster.varve(&[&["refresh"], &same[..]].concat());
+    let all = "--exclude-schema=auth --exclude-table-data=log --jobs=1 --ignore-grants --skip-";
     assert!(shown.contains(all), "{shown}");
     assert_eq!(cluster.sql("direct:main", COUNTS), "50000|0|50000|1|t_pkey|||ours");
 
     let again = [&source.admin(), "--dump", "--project=direct", "--exclude-schema=auth,tpyo"];
     let said = cluster.output(&[&["refresh"], &again[..]].concat()).stderr;
-    for words in ["since it lacks --exclude-table-data log.", "If it is remembered"] {
+    for words in ["options: --exclude-table-data=log --ignore-grants\n", "a remembered name back"] {
         assert!(String::from_utf8_lossy(&said).contains(words), "{words}");
     }
 

@@ -41,7 +41,7 @@ fn a_dump_is_refreshed_through_crashes_and_no_work_is_destroyed() {
     query(&owner, "VACUUM ANALYZE");
     cluster.varve(&["top", "prod:main"]);
 
-    assert!(refusal(&cluster, &[&source.admin()]).contains("add --dump"));
+    assert!(refusal(&cluster, &[&source.admin()]).contains("or --dump"));
     source.sql(ADD_ROW);
     assert_eq!(refresh(&cluster, &[])["kind"], "import-dump");
     assert_eq!(query(&owner, ROWS), "2");

@@ -145,15 +145,9 @@ fn check_accepted(catalog: &Catalog, copy: &str, all: &BTreeSet<String>) -> Resu
         return Ok(());
     }
 
-    // What a failed refresh has added is not remembered.
-    let command = if refresh.parameters["add"].is_null() {
-        format!("run 'varve refresh --project {} --skip-unsupported'", refresh.subject)
-    } else {
-        "repeat the whole command with --skip-unsupported".into()
-    };
     let message = format!(
         "the source has further objects that cannot be made here ({}): {}. Install what they need, \
-         or {command} to leave them out too",
+         or repeat the refresh with --skip-unsupported added, to leave them out too",
         new.len(),
         new[..new.len().min(NAMED_MAX)].join(", "),
     );

@@ -41,7 +41,8 @@ pub fn prepare(
             && !is_dump(project.import.as_ref())
             && present.system.system_id != project.system.system_id
         {
-            let reason = "it is the copy of a dump, which no base backup can replace: add --dump";
+            let reason = "it is the copy of a dump, which no base backup can replace: add \
+                          --same-options, or --dump with other options";
             return Err(CatalogError::NoRefresh { project: target.clone(), reason: reason.into() });
         }
         project.become_copy_for(present)?;

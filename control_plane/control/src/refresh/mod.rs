@@ -35,7 +35,8 @@ pub struct Request {
     /// Once it has succeeded, the project is refreshed at this interval.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub every_seconds: Option<u64>,
-    /// How this and later copies are made; as the last one if absent.
+    /// How this and later copies are made. If absent, as the last one, but from the operation's
+    /// source if that has one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub import: Option<NewRecipe>,
     /// This and later copies leave out what cannot be made here. They must be dumps.
@@ -187,17 +188,15 @@ fn recipe_for(
     request: &Request,
 ) -> Result<Recipe, ApiError> {
     let Some(NewRecipe { kind, parameters, user }) = request.import.clone() else {
-        if operation.encrypted_source.is_some() {
-            return Err(refused("a refresh with a source needs the parameter 'import' too"));
-        }
-        return last_recipe(project).ok_or_else(|| {
+        let last = last_recipe(project).ok_or_else(|| {
             refused(format!(
                 "Varve does not know the source of '{0}'. Name it as for an import, as in 'varve \
                  refresh URL --dump --project {0}'. A promotion forgets the source, and a \
                  server's login is remembered only if a node has a password_key",
                 project.name
             ))
-        });
+        })?;
+        return with_source_of(operation, last);
     };
     if !(kind.starts_with("import-") || kind == refresh::MASK_KIND) {
         return Err(refused(format!("an operation of the kind '{kind}' makes no copy")));
@@ -220,6 +219,21 @@ fn recipe_for(
         )));
     }
     Ok(recipe)
+}
+
+/// Gives the `last` recipe the server that the operation names, if it names one.
+fn with_source_of(operation: &Operation, last: Recipe) -> Result<Recipe, ApiError> {
+    let Some(source) = &operation.encrypted_source else { return Ok(last) };
+    if last.encrypted_source.is_none() {
+        return Err(refused("the last copy did not come from a server: give this one's options"));
+    }
+    let recipe = Recipe { encrypted_source: Some(source.clone()), ..last };
+    // A key must not get the rights of the user on a host who has made the last copy.
+    Ok(if operation.is_remote {
+        Recipe { is_remote: true, node_id: None, user: None, ..recipe }
+    } else {
+        recipe
+    })
 }
 
 /// Checks that the refresh `id` may replace its project's `main`, and begins its import. It can be

@@ -23,6 +23,7 @@ use control::imports::{NewImport, Server, address_of, checks};
 use control::operations::OperationInfo;
 use control::projects::ProjectState;
 use import::address::Address;
+use import::connection::NoConnection;
 use import::dump_selection::Selection;
 use import::dump_survey::{self, Database, Further, Survey, UnknownName};
 use import::environment;
@@ -235,14 +236,11 @@ impl ImportDump {
         let address = self.source(worker)?;
         let surveying = Box::pin(dump_survey::survey(&address, further, selection));
         let outcome = worker.session.block_on(interrupt::wait(surveying))?;
-        let is_refresh = catalog::refresh::is_import(&worker.operation.id);
-        outcome.map_err(|error| match error.downcast_ref::<UnknownName>() {
-            Some(_) if is_refresh => anyhow!(
-                "{error}. If it is remembered from an earlier copy, name the source again with \
-                 --dump and the other options that 'varve refresh --show' lists"
-            ),
-            _ => error,
-        })
+        if catalog::refresh::is_import(&worker.operation.id) {
+            outcome.map_err(explain_refresh)
+        } else {
+            outcome
+        }
     }
 
     fn source(&self, worker: &Worker) -> anyhow::Result<Address> {
@@ -347,7 +345,7 @@ fn try_schema(
     for _ in 0..TRIALS_MAX {
         let archive = dump_to_files(worker, restorer, database, false)?;
         let mut trial = restorer.try_schema(&archive, &database.name)?;
-        let findings = trial.findings();
+        let findings = BTreeSet::from_iter(trial.impossible().map(ToString::to_string));
         if findings.is_empty() || findings == before {
             trial.origin = Origin::Server(Some(database.port));
             return Ok(trial);
@@ -444,6 +442,21 @@ fn copy_database(
     })?;
     warn(format_args!("restoring the database '{name}'"));
     restorer.restore(&archive, trial, *bytes).map_err(explain_restore)
+}
+
+/// Adds the next step if something that a refresh remembers may no longer fit the source.
+fn explain_refresh(error: anyhow::Error) -> anyhow::Error {
+    if error.is::<UnknownName>() {
+        anyhow!(
+            "{error}. To take a remembered name back, give the source's URL, --dump, and the \
+             options that 'varve refresh --show' lists, without that name"
+        )
+    } else if error.downcast_ref().is_some_and(|none: &NoConnection| none.is_alive && none.is_open)
+    {
+        anyhow!("{error:#}. For another login, give 'varve refresh' the URL and --same-options")
+    } else {
+        error
+    }
 }
 
 /// Adds the next step if Postgres has refused a statement although the trial has passed.

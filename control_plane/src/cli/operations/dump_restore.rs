@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::Duration;
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, anyhow, bail, ensure};
 use control::imports::dump::LeftOut;
 use control::postgres::{roles, row_security};
 use control::refresh::JOBS_MAX;
@@ -113,10 +113,9 @@ impl Trial {
         !self.failures.iter().any(Failure::needs_superuser)
     }
 
-    /// All that it could not make, in words.
-    pub fn findings(&self) -> BTreeSet<String> {
-        let failures = self.failures.iter().filter(|failure| !failure.needs_superuser());
-        failures.map(Failure::to_string).collect()
+    /// The objects that it could not make at all.
+    pub fn impossible(&self) -> impl Iterator<Item = &Failure> + Clone {
+        self.failures.iter().filter(|failure| !failure.needs_superuser())
     }
 
     /// The roles that the dump names, and that do not exist.
@@ -144,28 +143,36 @@ pub fn oldest_major_for(session: &Session, number: u32) -> anyhow::Result<Major>
 /// Names all that the `trials` could not make, and fails unless that is to be `skipped`. Then
 /// the catalog gets the names.
 pub fn check_trials(worker: &Worker, trials: &[Trial], is_skipped: bool) -> anyhow::Result<()> {
-    let mut objects = BTreeSet::new();
-    for Trial { database, failures, .. } in trials {
-        for failure in failures.iter().filter(|failure| !failure.needs_superuser()) {
-            let verdict = if is_skipped { "is left out" } else { "cannot be made" };
-            warn(printable(&format!("in '{database}', this {verdict}: {failure}")));
-            if failure.entry.is("POLICY") {
-                warn("if that policy is restrictive, roles see more rows without it");
-            }
-            if failure.entry.is("DATABASE PROPERTIES") {
-                warn("without that, the database has none of its own settings");
-            }
-            objects.insert(printable(&format!("{} in {database}", failure.entry.name())));
+    let failures = trials
+        .iter()
+        .flat_map(|trial| trial.impossible().map(|failure| (&trial.database, failure)));
+    let name = |(database, failure): (_, &Failure)| {
+        printable(&format!("{} in {database}", failure.entry.name()))
+    };
+    let objects = BTreeSet::from_iter(failures.clone().map(name));
+    let outcome = if objects.is_empty() || is_skipped {
+        let path = format!("{}/import/left-out", project_path(&worker.operation.subject)?);
+        worker.session.wait(worker.session.api.post(&path, &LeftOut { objects }))
+    } else {
+        Err(anyhow!(
+            "no row was copied, because some objects cannot be made here ({}). Install what they \
+             need, or copy it too if your options leave it out. Or repeat the command with \
+             --skip-unsupported to leave them out",
+            objects.len()
+        ))
+    };
+
+    let verdict = if outcome.is_ok() { "is left out" } else { "cannot be made" };
+    for (database, failure) in failures {
+        warn(printable(&format!("in '{database}', this {verdict}: {failure}")));
+        if failure.entry.is("POLICY") {
+            warn("if that policy is restrictive, roles see more rows without it");
+        }
+        if failure.entry.is("DATABASE PROPERTIES") {
+            warn("without that, the database has none of its own settings");
         }
     }
-    ensure!(
-        objects.is_empty() || is_skipped,
-        "no row was copied, because some objects cannot be made here ({}). Install what they \
-         need, or repeat the command with --skip-unsupported to leave them out",
-        objects.len()
-    );
-    let path = format!("{}/import/left-out", project_path(&worker.operation.subject)?);
-    worker.session.wait(worker.session.api.post(&path, &LeftOut { objects }))
+    outcome
 }
 
 /// Runs a program to its end. If it fails, the error has the last of its messages.
