@@ -48,25 +48,25 @@ pub struct Input {
 #[command(next_help_heading = "Options for a dump")]
 struct DumpOptions {
     /// Also copy these databases.
-    #[arg(long, value_name = "NAME,...", value_delimiter = ',', requires = "dump")]
+    #[arg(long, value_name = "NAME,...", requires = "dump")]
     database: Vec<String>,
     /// Copy all databases to which the role may connect.
     #[arg(long, requires = "dump", conflicts_with = "database")]
     all_databases: bool,
     /// Copy only these schemas.
-    #[arg(long, value_name = "NAME,...", value_delimiter = ',', requires = "dump")]
+    #[arg(long, value_name = "NAME,...", requires = "dump")]
     schema: Vec<String>,
     /// Leave these schemas out.
-    #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
+    #[arg(long, value_name = "NAME,...")]
     exclude_schema: Vec<String>,
     /// Copy only these tables and views, each named as TABLE or SCHEMA.TABLE.
-    #[arg(long, value_name = "NAME,...", value_delimiter = ',', requires = "dump")]
+    #[arg(long, value_name = "NAME,...", requires = "dump")]
     table: Vec<String>,
     /// Leave these tables and views out.
-    #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
+    #[arg(long, value_name = "NAME,...")]
     exclude_table: Vec<String>,
     /// Leave these tables empty.
-    #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
+    #[arg(long, value_name = "NAME,...")]
     exclude_table_data: Vec<String>,
     /// Do not repeat the dump for a GRANT. Then a swap that is undone goes unnoticed.
     #[arg(long)]
@@ -82,14 +82,14 @@ struct DumpOptions {
 impl From<DumpOptions> for dump::Options {
     fn from(given: DumpOptions) -> dump::Options {
         dump::Options {
-            databases: rejoin(given.database),
+            databases: split(&given.database),
             all_databases: given.all_databases,
             selection: Selection {
-                schemas: rejoin(given.schema),
-                exclude_schemas: rejoin(given.exclude_schema),
-                tables: rejoin(given.table),
-                exclude_tables: rejoin(given.exclude_table),
-                exclude_rows: rejoin(given.exclude_table_data),
+                schemas: split(&given.schema),
+                exclude_schemas: split(&given.exclude_schema),
+                tables: split(&given.table),
+                exclude_tables: split(&given.exclude_table),
+                exclude_rows: split(&given.exclude_table_data),
                 ignore_grants: given.ignore_grants,
             },
             jobs: given.jobs,
@@ -98,16 +98,11 @@ impl From<DumpOptions> for dump::Options {
     }
 }
 
-/// The names in a list that was split at each comma. A comma after a backslash is part of a name.
-fn rejoin(pieces: Vec<String>) -> Vec<String> {
-    let mut names: Vec<String> = Vec::new();
-    for piece in pieces {
-        match names.last_mut().filter(|last| last.ends_with('\\')) {
-            Some(last) => last.replace_range(last.len() - 1.., &format!(",{piece}")),
-            None => names.push(piece),
-        }
-    }
-    names
+/// The names in `lists`. A comma after a backslash is part of a name.
+fn split(lists: &[String]) -> Vec<String> {
+    // No argument has a zero byte.
+    let lists = Vec::from_iter(lists.iter().map(|list| list.replace("\\,", "\0")));
+    lists.iter().flat_map(|list| list.split(',')).map(|name| name.replace('\0', ",")).collect()
 }
 
 /// Each of the `options` of a dump with its value, as it is typed in a shell.
@@ -160,9 +155,20 @@ impl Input {
     pub fn into_additions(self) -> anyhow::Result<(Option<Server>, Request)> {
         let server = self.source.as_deref().map(source_server::read).transpose()?;
         let server = server.map(|server| server.context("--same-options needs a running server"));
-        let dump::Options { selection, jobs, skip_unsupported, .. } = self.of_dump.into();
-        let Selection { exclude_schemas, exclude_tables, exclude_rows, ignore_grants, .. } =
+        let dump::Options { databases, all_databases, selection, jobs, skip_unsupported } =
+            self.of_dump.into();
+        let Selection { schemas, exclude_schemas, tables, exclude_tables, exclude_rows, .. } =
             selection;
+        let ignore_grants = selection.ignore_grants;
+        // The parser lets these pass if what they require conflicts with another option.
+        let chooses =
+            all_databases || [databases, schemas, tables].iter().any(|all| !all.is_empty());
+        let of_server = [self.dump, self.follow, self.lasting_slot, self.accept_collations];
+        ensure!(
+            !chooses && !of_server.contains(&true) && self.max_rate.is_none(),
+            "only --exclude-schema, --exclude-table, --exclude-table-data, --ignore-grants, --jobs \
+             and --skip-unsupported can be added: for others, name the source with all its options"
+        );
         let add = Additions { exclude_schemas, exclude_tables, exclude_rows, ignore_grants, jobs };
         Ok((server.transpose()?, Request { add, skip_unsupported, ..Request::default() }))
     }
@@ -229,7 +235,7 @@ mod tests {
 
     #[test]
     fn options_are_read_as_they_are_shown() {
-        let names = ["My Tab", "it's $x", "a,b", "-c"].map(String::from).into();
+        let names = ["My Tab", "it's $x", "a,b", "z\\", "y\\,", "-c"].map(String::from).into();
         let selection = Selection { exclude_tables: names, ..Selection::default() };
         let options = dump::Options { selection, jobs: Some(3), ..dump::Options::default() };
 

@@ -16,6 +16,7 @@ use crate::cli::database_role::printable;
 use crate::cli::duration::{self, Choice};
 use crate::cli::import_input::{Input, Method, as_typed};
 use crate::cli::operations::dump;
+use crate::cli::operations::dump_file::ImportDumpFile;
 use crate::cli::operations::watch::{self, Until};
 use crate::cli::{Options, Session, moment, print, print_json, project_path, warn};
 
@@ -38,7 +39,7 @@ pub struct Refresh {
         conflicts_with_all = ["dump", "follow", "max_rate", "accept_collations"])]
     same_options: bool,
     /// Only show how old the copy is, and when the next one is made.
-    #[arg(long, conflicts_with_all = ["every", "keep_as", "no_wait", "source"])]
+    #[arg(long, conflicts_with_all = ["every", "keep_as", "no_wait", "source", "same_options"])]
     show: bool,
     /// Return once the copy has begun.
     #[arg(long)]
@@ -101,17 +102,18 @@ impl Refresh {
 /// Names the options of the `last` dump that a refresh by this `method` lacks.
 fn warn_of_lost_options(last: Option<Value>, method: &Method) -> anyhow::Result<()> {
     let Some(last) = last else { return Ok(()) };
-    // Neither changes in silence what is copied.
-    let last =
-        dump::Options { jobs: None, skip_unsupported: false, ..serde_json::from_value(last)? };
-    let mut lost = as_typed(&last);
-    if let Method::Dump(_, next) = method {
-        let kept = BTreeSet::from_iter(as_typed(next));
-        lost.retain(|option| !kept.contains(option));
-    }
+    let kept = BTreeSet::from_iter(match method {
+        Method::Dump(_, next) => as_typed(next),
+        &Method::DumpFile(ImportDumpFile { jobs, skip_unsupported, .. }) => {
+            as_typed(&dump::Options { jobs, skip_unsupported, ..dump::Options::default() })
+        }
+        Method::Backup(_) | Method::Files(_) => Vec::new(),
+    });
+    let mut lost = as_typed(&serde_json::from_value(last)?);
+    lost.retain(|option| !kept.contains(option));
     if !lost.is_empty() {
         warn(printable(&format!(
-            "this refresh and later ones no longer have these options: {}",
+            "this command lacks these options of the last copy: {}",
             lost.join(" ")
         )));
     }

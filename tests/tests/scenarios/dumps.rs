@@ -81,8 +81,10 @@ fn what_cannot_be_made_is_named_before_any_row_is_copied() {
     // A new login keeps the options of the last dump, and further ones are added to them.
     let stranger = source.url_of("nobody", "app");
     let said = cluster.refused(&["refresh", &stranger, "--same-options", "--project=direct"]).1;
-    assert!(said.contains("asks for a password") && said.contains("For another login"), "{said}");
+    assert!(said.contains("asks for a password") && said.contains("--same-options"), "{said}");
     let same = [&source.admin(), "--same-options", "--project=direct", "--ignore-grants"];
+    let said = cluster.refused(&[&["refresh", "--table=t"], &same[..]].concat()).1;
+    assert!(said.contains("can be added"), "{said}");
     let shown = cluster.varve(&[&["refresh"], &same[..]].concat());
     let all = "--exclude-schema=auth --exclude-table-data=log --jobs=1 --ignore-grants --skip-";
     assert!(shown.contains(all), "{shown}");
@@ -90,7 +92,9 @@ fn what_cannot_be_made_is_named_before_any_row_is_copied() {
 
     let again = [&source.admin(), "--dump", "--project=direct", "--exclude-schema=auth,tpyo"];
     let said = cluster.output(&[&["refresh"], &again[..]].concat()).stderr;
-    for words in ["options: --exclude-table-data=log --ignore-grants\n", "a remembered name back"] {
+    for words in
+        ["copy: --exclude-table-data=log --jobs=1 --ignore-grants", "a remembered name back"]
+    {
         assert!(String::from_utf8_lossy(&said).contains(words), "{words}");
     }
 

@@ -1,6 +1,6 @@
 //! An imported project gets new copies of its source.
 
-use harness::source::{PASSWORD, Source};
+use harness::source::Source;
 use harness::{Cluster, eventually, query};
 use serde_json::Value;
 
@@ -99,12 +99,15 @@ fn a_refresh_mends_a_follower_that_has_lost_its_place() {
     source
         .await_answer("SELECT sent_lsn = pg_current_wal_flush_lsn() FROM pg_stat_replication", "t");
     cluster.varve(&["branch", "create", "prod:new", "--max-age", "1s"]);
-    refresh(&cluster, &["--keep-as", "old"]);
+    // Only the new password can drop the old follower's slot.
+    source.sql("ALTER ROLE mover PASSWORD 'new'");
+    assert!(refusal(&cluster, &[]).contains("--same-options"));
+    refresh(&cluster, &[&source.url_of("mover:new", "app"), "--same-options", "--keep-as", "old"]);
     for (branch, rows) in [("prod:new", "3"), ("prod:dev", "1"), ("prod:old", "3")] {
         assert_eq!(cluster.sql(branch, ROWS), rows, "{branch}");
     }
     source.await_answer(SLOTS, "1");
-    let replica = format!("{}&user=mover&password={PASSWORD}", cluster.url("prod:main"));
+    let replica = format!("{}&user=mover&password=new", cluster.url("prod:main"));
     assert_eq!(query(&replica, "SELECT current_user"), "mover");
     eventually("all is well", || cluster.json(&["status"])["problems"] == Value::Array(vec![]));
 }

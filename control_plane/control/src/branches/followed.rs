@@ -7,6 +7,7 @@ use anyhow::Context as _;
 use catalog::Catalog;
 use catalog::branch::Branch;
 use catalog::import::Source;
+use import::address::Address;
 use import::{connection, slot};
 use node::shared::state::SharedState;
 use tokio::time::{sleep, timeout};
@@ -147,9 +148,26 @@ pub fn slot_left_behind(state: &SharedState, catalog: &Catalog, source: &Source)
 /// Drops the lasting slot on a source that is no longer followed. If that fails, returns how people
 /// can do it (hazard H-I4).
 pub async fn drop_slot(state: &SharedState, source: &Source) -> Vec<String> {
+    drop_slot_with(state, source, None).await
+}
+
+/// The same, but a `newer` login for the same hosts is tried too: the password may have changed.
+pub async fn drop_slot_with(
+    state: &SharedState,
+    source: &Source,
+    newer: Option<Address>,
+) -> Vec<String> {
     let mut advice = match state.node.address_of(source) {
         _ if !source.has_lasting_slot => Vec::new(),
-        Ok(address) => slot::drop_everywhere(&address, &source.slot).await,
+        Ok(address) => {
+            let advice = slot::drop_everywhere(&address, &source.slot).await;
+            let is_same_server =
+                |newer: &Address| newer.hosts == address.hosts && newer.options == address.options;
+            match newer.filter(|newer| !advice.is_empty() && is_same_server(newer)) {
+                Some(newer) => slot::drop_everywhere(&newer, &source.slot).await,
+                None => advice,
+            }
+        }
         Err(_) => vec![
             slot::how_to_drop(&source.name, &source.slot),
             "if this cluster was restored, the original one has a slot with another name there: \

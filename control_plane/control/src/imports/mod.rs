@@ -24,6 +24,7 @@ use catalog::project::{DatabaseSystem, Project};
 use catalog::roles::EndpointKind;
 use catalog::{Catalog, branch_name};
 use import::address::Address;
+use import::connection::NoConnection;
 use import::survey;
 use jiff::Timestamp;
 use node::shared::blocking::{self, internal};
@@ -192,6 +193,17 @@ pub struct Storage {
 
 pub(crate) fn refused(reason: impl std::fmt::Display) -> ApiError {
     ApiError::bad_request(ErrorCode::ImportRefused, format!("{reason:#}"))
+}
+
+/// Adds the next step if the source of a refresh has refused its login.
+pub fn explain_login(error: anyhow::Error) -> anyhow::Error {
+    match error.downcast_ref() {
+        Some(NoConnection { is_alive: true, is_open: true, .. }) => anyhow::anyhow!(
+            "{error:#}. If that is the login of the last copy, 'varve refresh URL --same-options' \
+             takes a new one"
+        ),
+        _ => error,
+    }
 }
 
 /// See [`Storage`].
@@ -402,7 +414,10 @@ async fn plan_for_server(
     (server, address): (Server, Address),
     id: TimelineId,
 ) -> Result<Vec<String>, ApiError> {
-    let survey = Box::pin(survey::survey(&address)).await.map_err(refused)?;
+    let is_refresh = state.catalog.get().await?.refresh_with_copy(&project.name).is_some();
+    let survey = Box::pin(survey::survey(&address)).await;
+    let survey =
+        survey.map_err(|error| refused(if is_refresh { explain_login(error) } else { error }))?;
     let postgres_dir = checks::check_major(state, survey.major).await?;
     let settings = state.cluster.settings.clone();
     let needs = survey.needs;

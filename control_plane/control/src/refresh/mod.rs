@@ -225,7 +225,12 @@ fn recipe_for(
 fn with_source_of(operation: &Operation, last: Recipe) -> Result<Recipe, ApiError> {
     let Some(source) = &operation.encrypted_source else { return Ok(last) };
     if last.encrypted_source.is_none() {
-        return Err(refused("the last copy did not come from a server: give this one's options"));
+        return Err(refused(match last.masked_project() {
+            Some(real) => {
+                format!("it is a masked copy: give the server to the refresh of '{real}'")
+            }
+            None => "the last copy came from files, so name the server with all its options".into(),
+        }));
     }
     let recipe = Recipe { encrypted_source: Some(source.clone()), ..last };
     // A key must not get the rights of the user on a host who has made the last copy.
@@ -349,6 +354,25 @@ mod tests {
     use types::TimelineId;
 
     use super::*;
+
+    #[test]
+    fn a_new_login_keeps_the_options_and_no_right_of_a_local_user() {
+        let last = Recipe {
+            parameters: json!({ "options": { "jobs": 3 } }),
+            encrypted_source: Some("old".into()),
+            user: Some(0),
+            ..Recipe::default()
+        };
+        let encrypted_source = Some("new".to_owned());
+        let operation = Operation {
+            encrypted_source: encrypted_source.clone(),
+            is_remote: true,
+            ..Operation::default()
+        };
+        let expected = Recipe { encrypted_source, is_remote: true, user: None, ..last.clone() };
+        assert_eq!(with_source_of(&operation, last).unwrap(), expected);
+        assert!(with_source_of(&operation, Recipe::default()).is_err(), "that had no server");
+    }
 
     #[test]
     fn a_dump_whose_login_was_in_a_file_needs_its_source_again() {

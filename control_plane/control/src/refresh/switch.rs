@@ -16,9 +16,8 @@ use types::TimelineId;
 use wire::http::{ApiError, ErrorCode};
 use wire::safekeeper::Boundary;
 
-use super::logins;
-use super::running;
 use super::written::{self, Written};
+use super::{last_recipe, logins, running};
 use crate::branches::{age, branch_reconciler, fence, followed, history};
 use crate::endpoints::{self, Paused};
 use crate::imports::progress;
@@ -153,7 +152,12 @@ async fn switch_stopped(
     let catalog = state.catalog.get().await?;
     Catalog::clone(&catalog).switch_to_copy(switch)?;
     let advice = match catalog.import_of(project).and_then(|import| import.source.as_ref()) {
-        Some(source) => followed::drop_slot(state, source).await,
+        Some(source) => {
+            let recipe = last_recipe(catalog.live_project(switch.copy.0.project())?);
+            let newer = recipe.and_then(|recipe| recipe.encrypted_source);
+            let newer = newer.and_then(|newer| state.node.decrypt_address(&newer).ok());
+            followed::drop_slot_with(state, source, newer).await
+        }
         None => Vec::new(),
     };
     let change = |catalog: &mut Catalog| {

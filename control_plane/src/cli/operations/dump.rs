@@ -19,11 +19,10 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
 use catalog::roles::CONTROL_PLANE;
-use control::imports::{NewImport, Server, address_of, checks};
+use control::imports::{NewImport, Server, address_of, checks, explain_login};
 use control::operations::OperationInfo;
 use control::projects::ProjectState;
 use import::address::Address;
-use import::connection::NoConnection;
 use import::dump_selection::Selection;
 use import::dump_survey::{self, Database, Further, Survey, UnknownName};
 use import::environment;
@@ -451,11 +450,8 @@ fn explain_refresh(error: anyhow::Error) -> anyhow::Error {
             "{error}. To take a remembered name back, give the source's URL, --dump, and the \
              options that 'varve refresh --show' lists, without that name"
         )
-    } else if error.downcast_ref().is_some_and(|none: &NoConnection| none.is_alive && none.is_open)
-    {
-        anyhow!("{error:#}. For another login, give 'varve refresh' the URL and --same-options")
     } else {
-        error
+        explain_login(error)
     }
 }
 
