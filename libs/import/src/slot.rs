@@ -82,7 +82,21 @@ pub async fn drop_everywhere(address: &Address, name: &str) -> Vec<String> {
     drop_elsewhere(address, name, None).await
 }
 
-/// The same, except on the server that has [started](Slot::server_started_at) at the time `spared`.
+/// Drops a slot on all hosts of an address that may lead to other servers than the slot's. Returns
+/// whether all have answered, and one of them has had it.
+pub async fn drop_if_found(address: &Address, name: &str) -> bool {
+    let _turn = connection::turn(address).await;
+    let drop = async |host: Address| {
+        let mut slot = Slot::connect(&host, name, Lasting::Never).await?;
+        let count = slot.value(&format!("SELECT count(*) {}", slot.own_row())).await?;
+        slot.remove().await.map(|()| count != "0")
+    };
+    let outcomes = join_all(address.each_host().map(|host| Box::pin(drop(host)))).await;
+    outcomes.iter().all(Result::is_ok) && outcomes.into_iter().flatten().any(|was_there| was_there)
+}
+
+/// As [`drop_everywhere`], except on the server that has [started](Slot::server_started_at) at the
+/// time `spared`.
 pub async fn drop_elsewhere(address: &Address, name: &str, spared: Option<&str>) -> Vec<String> {
     let drop = async |host: Address| {
         let dropping = async {

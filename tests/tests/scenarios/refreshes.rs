@@ -110,6 +110,11 @@ fn a_refresh_mends_a_follower_that_has_lost_its_place() {
     let replica = format!("{}&user=mover&password=new", cluster.url("prod:main"));
     assert_eq!(query(&replica, "SELECT current_user"), "mover");
     eventually("all is well", || cluster.json(&["status"])["problems"] == Value::Array(vec![]));
+
+    // That another server lacks the slot does not show that it is gone.
+    source.sql("ALTER ROLE mover PASSWORD 'newer'");
+    let said = cluster.output(&["refresh", &other.admin(), "--dump", "--project=prod"]).stderr;
+    assert!(String::from_utf8_lossy(&said).contains("may still have Varve's slot"));
 }
 
 #[test]

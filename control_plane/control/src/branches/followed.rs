@@ -151,7 +151,7 @@ pub async fn drop_slot(state: &SharedState, source: &Source) -> Vec<String> {
     drop_slot_with(state, source, None).await
 }
 
-/// The same, but a `newer` login for the same hosts is tried too: the password may have changed.
+/// The same, but a `newer` address is tried too: the password may have changed.
 pub async fn drop_slot_with(
     state: &SharedState,
     source: &Source,
@@ -161,11 +161,11 @@ pub async fn drop_slot_with(
         _ if !source.has_lasting_slot => Vec::new(),
         Ok(address) => {
             let advice = slot::drop_everywhere(&address, &source.slot).await;
-            let is_same_server =
-                |newer: &Address| newer.hosts == address.hosts && newer.options == address.options;
-            match newer.filter(|newer| !advice.is_empty() && is_same_server(newer)) {
-                Some(newer) => slot::drop_everywhere(&newer, &source.slot).await,
-                None => advice,
+            // An address with fewer hosts would not reach all that may have the slot.
+            let newer = newer.filter(|newer| newer.hosts.len() >= address.hosts.len());
+            match newer.filter(|_newer| !advice.is_empty()) {
+                Some(newer) if slot::drop_if_found(&newer, &source.slot).await => Vec::new(),
+                _ => advice,
             }
         }
         Err(_) => vec![
