@@ -269,7 +269,14 @@ fn plan_start(placer: &mut Placer<'_>, subject: Subject<'_>, plan: &mut Plan) {
         return plan.wait(ObstacleKind::Delay, &id, format!("start {id}"), why_not);
     }
 
-    let Some((target, _)) = placer.choose(subject) else {
+    let target = match subject {
+        // Unless it was released to move, a restart has lost its command, or has outlasted it.
+        Subject::Endpoint(branch, kind @ EndpointKind::Primary) if !view.roster.is_rebalancing => {
+            placer.choose_for_start(branch, kind)
+        }
+        _ => placer.choose(subject).map(|(target, _)| target),
+    };
+    let Some(target) = target else {
         return plan.wait(
             ObstacleKind::NoNode,
             &id,
@@ -527,6 +534,38 @@ mod tests {
         let mut planned = Plan::default();
         plan_rebalancing(&Placer::new(&view, &History::default(), now), &mut planned);
         assert_eq!(planned.actions[0].subject, "endpoint-dev");
+    }
+
+    #[test]
+    fn a_restart_that_the_planner_finishes_keeps_the_node_with_the_unlogged_tables() {
+        let now = Now { clock: Timestamp::UNIX_EPOCH, uptime: Duration::ZERO };
+        let mut catalog = catalog();
+        let seen = |catalog: &Catalog, name| {
+            SeenEndpoint::of(catalog.branch(name).unwrap(), EndpointKind::Primary)
+        };
+        for name in ["main", "dev"] {
+            catalog.place(&seen(&catalog, name), NodeId(2), Generation(0)).unwrap();
+        }
+        let main = catalog.release(&seen(&catalog, "main"), true).unwrap();
+        catalog.quorum.members =
+            vec![Member { node_id: NodeId(1), incarnation: Incarnation([0; 16]) }];
+        let mut view = views(3, &[]).remove(0);
+        view.catalog = Some(Arc::new(catalog));
+
+        let history = History::default();
+        let stays = |view: &View| {
+            let mut planned = Plan::default();
+            let subject = Subject::Endpoint(&main, EndpointKind::Primary);
+            plan_start(&mut Placer::new(view, &history, now), subject, &mut planned);
+            let Action::Catalog(CatalogChange::Place(_, target, ..)) = planned.actions[0].action
+            else {
+                panic!("it is not placed")
+            };
+            target == NodeId(2)
+        };
+        assert!(stays(&view));
+        Arc::make_mut(&mut view.roster).is_rebalancing = true;
+        assert!(!stays(&view));
     }
 
     #[test]

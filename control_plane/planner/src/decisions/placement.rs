@@ -178,7 +178,7 @@ impl<'a> Placer<'a> {
         self.choose_except(subject, None)
     }
 
-    /// The node for an endpoint that a command starts. That is the node on which it ran last, which
+    /// The node for an endpoint that is started again. That is the node on which it ran last, which
     /// has its pages and unlogged tables, unless something speaks against that node.
     pub fn choose_for_start(&self, branch: &Branch, kind: EndpointKind) -> Option<NodeId> {
         let subject = Subject::Endpoint(branch, kind);
