@@ -6,6 +6,7 @@
 //! in [`rules`].
 
 pub mod format_1;
+pub mod outage_copy;
 pub mod rules;
 pub mod sequence;
 pub mod stored;

@@ -47,24 +47,26 @@ impl OutageCopies {
         decode(&file).map(|(_, content)| Bytes::copy_from_slice(content))
     }
 
-    /// Replaces the copy `name`, unless it has this `version` or one that sorts after it.
-    pub async fn put(&self, name: String, version: String, content: Bytes) {
+    /// Replaces the copy `name`, unless it has this `version` or one that sorts after it. Returns
+    /// whether there is a copy now.
+    pub async fn put(&self, name: String, version: String, content: Bytes) -> bool {
         let copies = self.clone();
         let putting = tokio::task::spawn_blocking(move || {
             let _writing = copies.locks[crc32c::crc32c(name.as_bytes()) as usize % LOCKS].lock();
             let path = copies.dir.join(&name);
             let old = fs::read(&path).unwrap_or_default();
             if decode(&old).is_some_and(|(known, _)| known >= version.as_bytes()) {
-                return;
+                return true;
             }
-            if let Err(error) = copies.write(&path, &[version.as_bytes(), b"\n", &content].concat())
-            {
+            let written = copies.write(&path, &[version.as_bytes(), b"\n", &content].concat());
+            if let Err(error) = &written {
                 tracing::warn!(%error, "{name} is not copied for an outage of the object store");
                 let _ = fs::remove_file(path);
             }
             let _ = File::open(&copies.dir).and_then(|dir| dir.sync_all());
+            written.is_ok()
         });
-        let _ = putting.await;
+        putting.await.unwrap_or(false)
     }
 
     fn write(&self, path: &Path, checked: &[u8]) -> io::Result<()> {

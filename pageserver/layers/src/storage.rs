@@ -23,7 +23,7 @@ use self::sleep::Sleeper;
 use crate::context::Context;
 use crate::manifest::sequence::{self, ManifestSequence};
 use crate::manifest::stored::Manifest;
-use crate::manifest::{Content, Origin, rules};
+use crate::manifest::{Content, Origin, outage_copy, rules};
 use crate::timeline::Timeline;
 use crate::{Materialize, Scrubber, StorageConfig, StorageError, StoredLayer};
 
@@ -120,7 +120,7 @@ impl Storage {
     async fn newest_manifest(&self, id: TimelineId) -> Result<Option<Manifest>, StorageError> {
         if let StorageConfig { is_offline: true, outage_copies: Some(copies), .. } =
             &self.context.config
-            && let Some(copy) = sequence::read_copy(copies, id).await
+            && let Some(copy) = outage_copy::read(copies, id).await
         {
             return Ok(Some(copy));
         }

@@ -16,6 +16,7 @@ use futures::future::join_all;
 use futures::{StreamExt, stream};
 use types::TimelineId;
 
+use super::outage_copy::OutageCopy;
 use super::stored::Manifest;
 use super::{Content, Stamp, rules};
 use crate::{OutageCopies, StorageError};
@@ -34,8 +35,7 @@ pub struct ManifestSequence {
     is_ours: bool,
     /// The manifest that follows, as it is put, until its outcome is known.
     unresolved: Option<(Manifest, Bytes)>,
-    /// The manifest that was last copied for an outage.
-    copied: Option<Stamp>,
+    copy: OutageCopy,
 }
 
 /// What became of a manifest.
@@ -65,19 +65,26 @@ impl ManifestSequence {
             newest: first,
             is_ours: true,
             unresolved: None,
-            copied: None,
+            copy: OutageCopy::default(),
         }))
     }
 
     /// Continues after `newest`. `is_ours` says that this process has put it and left nothing
     /// unfinished; otherwise the next manifest attaches.
-    pub const fn resume(
+    pub fn resume(
         bucket: Arc<dyn Bucket>,
         prefix: String,
         newest: Manifest,
         is_ours: bool,
     ) -> ManifestSequence {
-        ManifestSequence { bucket, prefix, newest, is_ours, unresolved: None, copied: None }
+        ManifestSequence {
+            bucket,
+            prefix,
+            newest,
+            is_ours,
+            unresolved: None,
+            copy: OutageCopy::default(),
+        }
     }
 
     /// Number and writer of the newest durable manifest.
@@ -177,17 +184,9 @@ impl ManifestSequence {
 
     /// Makes sure that `copies` has the newest durable manifest of the timeline `id`.
     pub async fn copy_to(&mut self, copies: Option<&OutageCopies>, id: TimelineId) {
-        let Some(copies) = copies else { return };
-        if self.copied == Some(self.stamp()) {
-            return;
+        if let Some(copies) = copies {
+            Box::pin(self.copy.update(copies, id, &self.newest)).await;
         }
-        match self.newest.to_copy() {
-            Ok((bytes, _)) if !self.content().head.deleted => {
-                copies.put(copy_name(id), format!("{:016x}", self.stamp().sequence), bytes).await;
-            }
-            _ => copies.remove(&copy_name(id)).await,
-        }
-        self.copied = Some(self.stamp());
     }
 
     /// Deletes the manifests that the newest has made obsolete. A failure only leaves a few unused
@@ -203,22 +202,6 @@ impl ManifestSequence {
             }
         }
     }
-}
-
-fn copy_name(id: TimelineId) -> String {
-    format!("{id}.manifest")
-}
-
-/// Removes what [`ManifestSequence::copy_to`] has written.
-pub async fn remove_copy(copies: Option<&OutageCopies>, id: TimelineId) {
-    if let Some(copies) = copies {
-        copies.remove(&copy_name(id)).await;
-    }
-}
-
-/// Reads what [`ManifestSequence::copy_to`] has written. No manifest can be put after this one.
-pub async fn read_copy(copies: &OutageCopies, id: TimelineId) -> Option<Manifest> {
-    Manifest::decode(None, &copies.get(&copy_name(id)).await?).ok()
 }
 
 /// Reads the newest manifest of the timeline whose objects lie below `prefix`; `None` if there is

@@ -138,6 +138,11 @@ impl Manifest {
         ))
     }
 
+    /// Whether it builds on no other.
+    pub const fn is_snapshot(&self) -> bool {
+        self.chain.snapshot == self.stamp.sequence
+    }
+
     /// All that it says, as the bytes of one snapshot, and how it is really stored.
     pub fn to_copy(&self) -> serde_json::Result<(Bytes, Chain)> {
         let (_, bytes) = Manifest::encode(None, self.stamp, self.content.clone())?;

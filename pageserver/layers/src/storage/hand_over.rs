@@ -15,9 +15,9 @@ use types::{PageserverId, TimelineId};
 
 use super::Storage;
 use crate::StorageError;
-use crate::manifest::sequence::{self, ManifestSequence, Outcome};
+use crate::manifest::sequence::{ManifestSequence, Outcome};
 use crate::manifest::stored::Manifest;
-use crate::manifest::{Content, Origin};
+use crate::manifest::{Content, Origin, outage_copy};
 
 /// Manifests that are read or written at the same time.
 const MANIFESTS_AT_ONCE: usize = 32;
@@ -127,7 +127,7 @@ impl Storage {
         }
         self.sleepers().remove(&id);
         // During an outage this pageserver would serve it from that copy.
-        sequence::remove_copy(self.context.config.outage_copies.as_ref(), id).await;
+        outage_copy::remove(self.context.config.outage_copies.as_ref(), id).await;
     }
 
     async fn put_owner(
