@@ -54,7 +54,9 @@ pub use launch::cron::adopt as adopt_jobs;
 pub use plain::{NewSystem, PlainPostgres};
 pub use postgres::abilities::{HostAbilities, host_abilities};
 pub use postgres::isolation::cut_off;
-pub use postgres::local_dir::{abort_mount, clean_up_after, is_stopping, unmount_below};
+pub use postgres::local_dir::{
+    abort_mount, clean_up_after, hold_large_files, is_stopping, unmount_below,
+};
 pub use postgres::postgres_log::DIRECTORY as LOG_DIRECTORY;
 pub use postgres::program::{check_isolation, name_user};
 pub use postgres::trusted_extensions::directory as extensions_dir;

@@ -1,7 +1,7 @@
 //! Finds the regions of files in which queries miss so often that fetching them whole is cheaper.
 //!
 //! A lookup reads one page of an index and one of its table, and the index is far smaller. Page by
-//! page, it would take as many requests to the object store as it has pages.
+//! page, it would take as many requests as it has pages.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;

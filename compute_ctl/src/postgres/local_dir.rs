@@ -20,13 +20,14 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::os::fd::AsRawFd as _;
-use std::os::unix::fs::{PermissionsExt as _, chown};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, chown};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, bail};
 use rustix::mount::{UnmountFlags, unmount};
+use rustix::process::{Resource, getrlimit};
 use wire::client::Address;
 use wire::problems::Problems;
 
@@ -43,6 +44,10 @@ const MODE_FOR_GROUP: u32 = 0o1710;
 const MODE_FOR_ALL: u32 = 0o1711;
 /// A compute counts as stopping for this long after it has said so.
 const STOPPING_TIME: Duration = Duration::from_secs(20);
+/// A smaller file is deleted quickly, however scattered it is.
+const LARGE_BYTES: u64 = 256 << 10;
+/// One stop may take this part of the files that a process may open.
+const HELD_FILES_DIVISOR: u64 = 16;
 /// How often to check whether anything was deleted.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -211,6 +216,22 @@ pub fn free_space(root: &Path) {
     }
 }
 
+/// Opens the large files that the compute in `root` deletes when it stops. Their space is then
+/// freed when the caller closes them, and the stop does not wait for that. For a cache of scattered
+/// pages it takes seconds.
+pub fn hold_large_files(root: &Path) -> Vec<File> {
+    let files = ["cache", "wal"].into_iter().flat_map(|name| fs::read_dir(root.join(name)));
+    let is_large = |entry: &fs::DirEntry| {
+        entry.metadata().is_ok_and(|file| file.is_file() && file.blocks() * 512 >= LARGE_BYTES)
+    };
+    // Postgres may put anything into `wal`. These flags follow no link, and wait for no pipe.
+    let open = |entry: fs::DirEntry| {
+        File::options().read(true).custom_flags(libc::O_PATH | libc::O_NOFOLLOW).open(entry.path())
+    };
+    let count_max = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / HELD_FILES_DIVISOR;
+    files.flatten().flatten().filter(is_large).take(count_max as usize).flat_map(open).collect()
+}
+
 /// Moves everything out of the way, which is quick, and deletes it in the background, which may be
 /// slow.
 fn clear(root: &Path) -> anyhow::Result<()> {
@@ -351,9 +372,22 @@ fn unescape(path: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::MetadataExt as _;
-
     use super::*;
+
+    #[test]
+    fn large_files_keep_their_space_while_they_are_held() {
+        let root = tempfile::tempdir().unwrap();
+        let cache = root.path().join("cache");
+        fs::create_dir(&cache).unwrap();
+        fs::write(cache.join("large"), [1; LARGE_BYTES as usize]).unwrap();
+        File::create(cache.join("holes")).unwrap().set_len(1 << 30).unwrap();
+        std::os::unix::fs::symlink("large", cache.join("link")).unwrap();
+
+        let held = hold_large_files(root.path());
+        fs::remove_dir_all(cache).unwrap();
+        let [file] = &held[..] else { panic!("{} files are held", held.len()) };
+        assert!(file.metadata().unwrap().blocks() * 512 >= LARGE_BYTES);
+    }
 
     /// H-D14: what a superuser's programs can do to another branch.
     #[test]

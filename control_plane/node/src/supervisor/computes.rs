@@ -413,7 +413,15 @@ pub async fn stop(state: &SharedState, id: &str) -> Result<(), ApiError> {
     let processes = state.processes.clone();
     let cluster = state.cluster.clone();
     let id = id.to_owned();
-    let stop = move || processes.stop(&id, STOP_TIMEOUT).map(|()| forget_source(&cluster, &id));
+    let stop = move || {
+        let held =
+            processes.find(&id).map(|it| compute_ctl::hold_large_files(&it.record.local_dir));
+        processes.stop(&id, STOP_TIMEOUT)?;
+        forget_source(&cluster, &id);
+        // Without a thread, they are closed here.
+        let _ = std::thread::Builder::new().name("close-files".into()).spawn(|| drop(held));
+        Ok(())
+    };
     blocking::run(stop).await
 }
 
