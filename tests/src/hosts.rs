@@ -408,6 +408,14 @@ impl Hosts {
         serde_json::from_slice(&self.output(host, &["status", "--json"]).stdout).unwrap_or_default()
     }
 
+    /// One figure of each node's part of the shared cache.
+    pub fn peer_figures(&self, figure: &str) -> Vec<u64> {
+        let status = self.status(self.running()[0]);
+        let caches = status["caches"].as_array().into_iter().flatten();
+        let peers = caches.filter(|cache| cache["process"] == "peer-cache");
+        peers.filter_map(|cache| cache[figure].as_u64()).collect()
+    }
+
     /// The host on which a process runs, as the first running host sees it.
     pub fn host_of(&self, id: &str) -> usize {
         let mut found = None;

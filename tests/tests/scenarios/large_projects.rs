@@ -17,14 +17,6 @@ fn project(hosts: &Hosts, name: &str) -> Value {
     serde_json::from_str::<Value>(&list).expect("JSON")[0].clone()
 }
 
-/// One figure of each node's part of the shared cache.
-fn of_peers(hosts: &Hosts, figure: &str) -> Vec<u64> {
-    let status = hosts.status(hosts.running()[0]);
-    let caches = status["caches"].as_array().into_iter().flatten();
-    let peers = caches.filter(|cache| cache["process"] == "peer-cache");
-    peers.filter_map(|cache| cache[figure].as_u64()).collect()
-}
-
 /// Hazard H-S37.
 #[test]
 fn a_project_larger_than_a_cache_is_read_from_all_hosts_and_gets_a_pageserver_to_itself() {
@@ -43,11 +35,11 @@ fn a_project_larger_than_a_cache_is_read_from_all_hosts_and_gets_a_pageserver_to
 
         hosts.varve(1, &["config", "set", "--project", "large", "shared_buffers", "1MB"]);
         sql(&hosts, "large:main", FILL);
-        eventually("two hosts hold parts", || of_peers(&hosts, "bytes").len() >= 2);
+        eventually("two hosts hold parts", || hosts.peer_figures("bytes").len() >= 2);
         eventually("they answer", || {
             hosts.varve(1, &["endpoint", "restart", "large:main"]);
             assert_eq!(sql(&hosts, "large:main", WHOLE), "40000");
-            of_peers(&hosts, "hits").iter().sum::<u64>() > 0
+            hosts.peer_figures("hits").iter().sum::<u64>() > 0
         });
 
         eventually("it is known to be large", || {

@@ -25,9 +25,11 @@ const WAIT_MAX: Duration = Duration::from_secs(25);
 /// The clients of a burst.
 const BURST: usize = 600;
 
-/// 40 MB of pages.
-const LARGE_TABLE: &str = "CREATE TABLE large AS \
-    SELECT i, 0 AS n, repeat(md5(i || '-0'), 10) AS pad FROM generate_series(1, 110000) i";
+/// 40 MB of pages that do not compress, so that the hosts share their disks for its layers.
+const LARGE_TABLE: &str = "\
+    CREATE FUNCTION pad(i int, n int) RETURNS bytea RETURN (SELECT \
+        string_agg(sha512(format('%s %s %s', i, n, k)::bytea), '') FROM generate_series(1, 20) k);
+    CREATE TABLE large AS SELECT i, 0 AS n, pad(i, 0) FROM generate_series(1, 30000) i";
 
 /// Shifts the clock of the programs that load it by `CLOCK_ERROR` seconds.
 const WRONG_CLOCK: &str = r#"
@@ -108,19 +110,35 @@ struct Chaos {
     projects: Option<Projects>,
 }
 
-/// Changes scattered rows of [`LARGE_TABLE`], and checks that all rows have all changes so far.
-fn check_large_table(hosts: &Hosts, round: usize) {
+/// Changes scattered rows of [`LARGE_TABLE`], and checks that all rows have all changes so far:
+/// on `main`, and on a new branch, whose pages all come from the pageserver. Returns whether other
+/// hosts have sent parts of layers for that.
+fn check_large_table(hosts: &Hosts, round: usize) -> bool {
     let due = format!("(({round} + 100 - i % 100) / 100)");
-    let sql = format!(
-        "UPDATE large SET n = n + 1, pad = repeat(md5(i || '-' || n + 1), 10)
-             WHERE i % 100 = {round} % 100 AND n < {due};
-         SELECT 'right: ' || count(*) FROM large
-             WHERE n = {due} AND pad = repeat(md5(i || '-' || n), 10)"
+    let update = format!(
+        "UPDATE large SET n = n + 1, pad = pad(i, n + 1) \
+         WHERE i % 100 = {round} % 100 AND n < {due}"
     );
-    eventually("the large table is read", || {
-        let answer = query(&hosts.url(1), &sql);
-        answer.split_once("right: ").inspect(|(_, rows)| assert_eq!(*rows, "110000")).is_some()
+    let check =
+        format!("SELECT 'right: ' || count(*) FROM large WHERE n = {due} AND pad = pad(i, n)");
+    let is_answered = |answer: &str| {
+        let rows = answer.split_once("right: ").map(|(_, rows)| rows.trim());
+        rows.inspect(|rows| assert_eq!(*rows, "30000")).is_some()
+    };
+    eventually("main is read", || {
+        is_answered(&query(&hosts.url(1), &format!("{update}; {check}")))
     });
+
+    let peer_hits = || hosts.peer_figures("hits").iter().sum::<u64>();
+    let before = peer_hits();
+    let branch = &format!("round-{round}");
+    eventually("a new branch is read", || {
+        hosts.output(1, &["branch", "create", branch]);
+        let answer = hosts.output(1, &["psql", branch, "-XAtqc", &check]).stdout;
+        is_answered(&String::from_utf8_lossy(&answer))
+    });
+    hosts.output(1, &["branch", "delete", branch]);
+    peer_hits() > before
 }
 
 pub async fn run(length: Duration, seed: u64, with_projects: bool, is_far: bool) {
@@ -143,6 +161,7 @@ pub async fn run(length: Duration, seed: u64, with_projects: bool, is_far: bool)
 
     let mut faults = 0;
     let mut transactions = 0;
+    let mut shared_reads = 0;
     while started.elapsed() < length {
         let count = chaos.hosts.running().len();
         let ledger = crate::start_load(&chaos.hosts, count).await;
@@ -168,9 +187,7 @@ pub async fn run(length: Duration, seed: u64, with_projects: bool, is_far: bool)
             chaos.inject(fault, &order, &ledger).await;
             chaos.hosts.await_ready();
             ledger.progress(100).await;
-            if is_far {
-                check_large_table(&chaos.hosts, faults);
-            }
+            shared_reads += usize::from(is_far && check_large_table(&chaos.hosts, faults));
             if let Some(projects) = &mut chaos.projects {
                 projects.operate(&chaos.hosts, &mut chaos.random);
             }
@@ -187,6 +204,10 @@ pub async fn run(length: Duration, seed: u64, with_projects: bool, is_far: bool)
     );
     println!("a majority waited at most {:.1?} for a commit", chaos.worst);
     assert!(chaos.worst <= WAIT_MAX, "that is too long");
+    if is_far {
+        println!("after {shared_reads} of the faults, other hosts have sent parts of layers");
+        assert!(shared_reads > 0, "the cache that the hosts share was not tested");
+    }
 }
 
 impl Chaos {
