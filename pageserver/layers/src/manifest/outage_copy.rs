@@ -36,12 +36,15 @@ impl OutageCopy {
         let [name, snapshot_name] = names(id);
         let version = format!("{:016x}", newest.stamp.sequence);
 
-        match Manifest::encode(base, newest.stamp, newest.content.clone()) {
-            Ok((copy, bytes)) if !copy.is_snapshot() => {
+        // A snapshot is made without a base, so that it has the same checksum each time.
+        let encode = |base| Manifest::encode(base, newest.stamp, newest.content.clone()).ok();
+        let edit = base.and_then(|base| encode(Some(base))).filter(|(copy, _)| !copy.is_snapshot());
+        match edit.or_else(|| encode(None)) {
+            Some((copy, bytes)) if !copy.is_snapshot() => {
                 self.snapshot = snapshot.filter(|(_, size)| bytes.len() < size / 4);
                 copies.put(name, version, bytes).await;
             }
-            Ok((copy, bytes)) if !newest.content.head.deleted => {
+            Some((copy, bytes)) if !newest.content.head.deleted => {
                 // It replaces an edit with its number, which is there if the timeline has slept.
                 let version = version + " snapshot";
                 let size = bytes.len();
@@ -115,8 +118,8 @@ mod tests {
             newest = with_pins(Some(&newest), 1);
             copy.update(&copies, ID, &newest).await;
             written += size(&edit);
-            if round == 5 {
-                // The timeline sleeps, and is opened again.
+            if round == 5 || size(&edit) == size(&snapshot) {
+                // The timeline sleeps after an edit or a snapshot, and is opened again.
                 copy = OutageCopy::default();
                 copy.update(&copies, ID, &newest).await;
             }
