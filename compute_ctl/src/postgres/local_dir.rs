@@ -46,8 +46,6 @@ const MODE_FOR_ALL: u32 = 0o1711;
 const STOPPING_TIME: Duration = Duration::from_secs(20);
 /// A smaller file is deleted quickly, however scattered it is.
 const LARGE_BYTES: u64 = 256 << 10;
-/// One stop may take this part of the files that a process may open.
-const HELD_FILES_DIVISOR: u64 = 16;
 /// How often to check whether anything was deleted.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -228,8 +226,10 @@ pub fn hold_large_files(root: &Path) -> Vec<File> {
     let open = |entry: fs::DirEntry| {
         File::options().read(true).custom_flags(libc::O_PATH | libc::O_NOFOLLOW).open(entry.path())
     };
-    let count_max = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / HELD_FILES_DIVISOR;
-    files.flatten().flatten().filter(is_large).take(count_max as usize).flat_map(open).collect()
+    // A new file gets the lowest free number. So all stops together leave most numbers free.
+    let number_max = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / 4;
+    let opened = files.flatten().flatten().filter(is_large).flat_map(open);
+    opened.take_while(|file| u64::from(file.as_raw_fd().unsigned_abs()) < number_max).collect()
 }
 
 /// Moves everything out of the way, which is quick, and deletes it in the background, which may be
