@@ -43,6 +43,9 @@ pub struct Import {
     /// The objects that a dump has left out because they cannot be made here, in their order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub left_out: Vec<String>,
+    /// What to do about each slot that a refresh could not drop, and when that was.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub slots_left: BTreeMap<String, Timestamp>,
     /// New branches may connect to other servers, as in the project that this one upgrades.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub branches_connect_out: bool,
@@ -81,6 +84,7 @@ impl Import {
             consistent: None,
             damaged_pages: Vec::new(),
             left_out: Vec::new(),
+            slots_left: BTreeMap::new(),
             branches_connect_out: false,
             source_settings: BTreeMap::new(),
             data_time: None,

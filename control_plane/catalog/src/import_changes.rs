@@ -271,7 +271,8 @@ impl Catalog {
         }
     }
 
-    fn change_import(
+    /// Changes the import of the project that has this `main`.
+    pub fn change_import(
         &mut self,
         main: &Branch,
         change: impl FnOnce(&mut Import),

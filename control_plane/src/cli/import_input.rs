@@ -28,7 +28,7 @@ pub struct Input {
     #[arg(long, requires = "source")]
     follow: bool,
     /// Copy the URL's database and all roles with pg_dump, for a service that gives no base backup.
-    #[arg(long, requires = "source", conflicts_with_all = ["follow", "max_rate"])]
+    #[arg(long, requires = "source", conflicts_with_all = ["follow", "lasting_slot", "max_rate"])]
     dump: bool,
     /// Keep a slot on the server while Varve is away, even if that may fill the server's disk.
     #[arg(long, requires = "follow")]

@@ -82,7 +82,7 @@ pub async fn drop_everywhere(address: &Address, name: &str) -> Vec<String> {
     drop_elsewhere(address, name, None).await
 }
 
-/// Drops a slot on all hosts of an address that may lead to other servers than the slot's. Returns
+/// Drops a slot on all hosts of an address whose names may lead to other servers by now. Returns
 /// whether all have answered, and one of them has had it.
 pub async fn drop_if_found(address: &Address, name: &str) -> bool {
     let _turn = connection::turn(address).await;

@@ -51,8 +51,9 @@ problem_codes! {
             "something on a source keeps dropping Varve's replication slot",
             "[tell Patroni to leave it alone](import.md#patroni)";
         SlotLeft = "slot-left":
-            "a source has failed over behind one address, and its earlier primary may still have \
-             Varve's slot. This is listed among the notices for a week",
+            "a server may still have Varve's slot: the earlier primary after a failover behind one \
+             address, or a source that a refresh could not reach. This is listed among the notices \
+             for a week",
             "drop the slot there, with the statement in the message";
         RefreshFailed = "refresh-failed":
             "a refresh that begins by itself has failed, and the project keeps its previous copy",

@@ -115,6 +115,9 @@ fn a_refresh_mends_a_follower_that_has_lost_its_place() {
     source.sql("ALTER ROLE mover PASSWORD 'newer'");
     let said = cluster.output(&["refresh", &other.admin(), "--dump", "--project=prod"]).stderr;
     assert!(String::from_utf8_lossy(&said).contains("may still have Varve's slot"));
+    refresh(&cluster, &[]);
+    let notices = cluster.json(&["status"])["notices"].to_string();
+    assert!(notices.contains("slot-left") && notices.contains("pg_drop_replication_slot"));
 }
 
 #[test]

@@ -9,6 +9,7 @@ use catalog::branch::Branch;
 use catalog::import::Source;
 use import::address::Address;
 use import::{connection, slot};
+use jiff::{SignedDuration, Timestamp};
 use node::shared::state::SharedState;
 use tokio::time::{sleep, timeout};
 use types::Lsn;
@@ -58,9 +59,7 @@ pub async fn catch_up(
         // A later commit proves that nothing before that time is missing.
         let id = branch.timeline_id;
         let pageserver = state.pageserver_of(branch.timeline_id).await?;
-        if pageserver.lsn_at(id, time).await?
-            == pageserver.lsn_at(id, jiff::Timestamp::now()).await?
-        {
+        if pageserver.lsn_at(id, time).await? == pageserver.lsn_at(id, Timestamp::now()).await? {
             let message = format!("{message}. What the source had at {time} is not known yet");
             return Err(ApiError::conflict(ErrorCode::SourceAhead, message));
         }
@@ -131,6 +130,12 @@ async fn await_source(state: &SharedState, branch: &Branch) -> anyhow::Result<()
     }
 }
 
+/// Whether a notice still names a slot that was left `at` this time. It does so for a week, since
+/// nothing tells Varve when people have dropped it.
+pub fn is_slot_notice_due(at: Timestamp) -> bool {
+    Timestamp::now().duration_since(at) < SignedDuration::from_hours(7 * 24)
+}
+
 /// After a failover behind one address, the earlier primary still has the lasting slot, and Varve
 /// has no way to reach it. Returns what people can do about that.
 pub fn slot_left_behind(state: &SharedState, catalog: &Catalog, source: &Source) -> Option<String> {
@@ -151,7 +156,7 @@ pub async fn drop_slot(state: &SharedState, source: &Source) -> Vec<String> {
     drop_slot_with(state, source, None).await
 }
 
-/// The same, but a `newer` address is tried too: the password may have changed.
+/// The same, but a `newer` login for the same hosts is tried too: the password may have changed.
 pub async fn drop_slot_with(
     state: &SharedState,
     source: &Source,
@@ -161,8 +166,8 @@ pub async fn drop_slot_with(
         _ if !source.has_lasting_slot => Vec::new(),
         Ok(address) => {
             let advice = slot::drop_everywhere(&address, &source.slot).await;
-            // An address with fewer hosts would not reach all that may have the slot.
-            let newer = newer.filter(|newer| newer.hosts.len() >= address.hosts.len());
+            // Another host may be a clone of the source, with a copy of its slots.
+            let newer = newer.filter(|newer| newer.hosts == address.hosts);
             match newer.filter(|_newer| !advice.is_empty()) {
                 Some(newer) if slot::drop_if_found(&newer, &source.slot).await => Vec::new(),
                 _ => advice,

@@ -160,6 +160,11 @@ async fn switch_stopped(
         }
         None => Vec::new(),
     };
+    // A scheduled refresh has nobody who reads its warnings.
+    let earlier = catalog.import_of(project).map(|import| import.slots_left.clone());
+    let mut slots_left = earlier.unwrap_or_default();
+    slots_left.retain(|_, at| followed::is_slot_notice_due(*at));
+    slots_left.extend(advice.iter().map(|advice| (advice.clone(), switch.now)));
     let change = |catalog: &mut Catalog| {
         catalog.change_branch(old, |main| {
             if owner.is_some() && owner.as_ref() != main.newest_verifier() {
@@ -167,7 +172,9 @@ async fn switch_stopped(
             }
         })?;
         catalog.switch_to_copy(switch)?;
-        Ok(catalog.live_branch(&old.name)?.timeline_id)
+        let new = catalog.live_branch(&old.name)?.clone();
+        catalog.change_import(&new, |import| import.slots_left.clone_from(&slots_left))?;
+        Ok(new.timeline_id)
     };
     let new = state.catalog.update(change).await?;
     // If this fails, the planner goes on with it.

@@ -4,16 +4,13 @@ use catalog::branch::Branch;
 use catalog::import::LOST_BY_FAILOVER;
 use catalog::roles::EndpointKind;
 use catalog::{Catalog, MAIN, branch_name};
-use jiff::{SignedDuration, Timestamp};
+use jiff::Timestamp;
 use node::shared::state::SharedState;
 use wire::problems::ProblemCode;
 
 use crate::branches::followed;
 use crate::imports::{ImportInfo, progress};
 use crate::status::findings::Findings;
-
-/// For this long after a failover of a source, a notice names the slot on its earlier primary.
-const SLOT_NOTICE_TIME: SignedDuration = SignedDuration::from_hours(7 * 24);
 
 /// Adds the followers that do not run, and what a failover of a source has left behind.
 pub fn check_followers(
@@ -35,9 +32,12 @@ pub fn check_followers(
             );
             notices.add(&process, ProblemCode::LostByFailover, name, message);
         }
-        // Nothing tells Varve when people have dropped it.
-        let is_recent = |at: Timestamp| Timestamp::now().duration_since(at) < SLOT_NOTICE_TIME;
-        if main.restored_at.is_some_and(is_recent)
+        let left = import.slots_left.iter().filter(|(_, at)| followed::is_slot_notice_due(**at));
+        let advice = Vec::from_iter(left.map(|(advice, _)| advice.as_str())).join("; ");
+        if !advice.is_empty() {
+            notices.add(&process, ProblemCode::SlotLeft, &project.name, advice);
+        }
+        if main.restored_at.is_some_and(followed::is_slot_notice_due)
             && let Some(source) = &import.source
             && let Some(advice) = followed::slot_left_behind(state, catalog, source)
         {
