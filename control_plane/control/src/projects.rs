@@ -536,7 +536,9 @@ pub(crate) async fn delete_with(
     also: impl Fn(&mut Catalog, &[String]) -> Result<(), CatalogError> + Sync,
 ) -> Result<ProjectInfo, ApiError> {
     let changing = state.locks.project(name).await;
-    let source = state.catalog.get().await?.import_of(name).and_then(|own| own.source.clone());
+    let import = state.catalog.get().await?.import_of(name).cloned();
+    let mut warnings = import.as_ref().map(followed::slots_left).unwrap_or_default();
+    let source = import.and_then(|import| import.source);
     let close = |catalog: &mut Catalog, purges: bool, warnings: &[String]| {
         also(catalog, warnings)?;
         if catalog.projects.get(name).is_none_or(|project| project.deleted_at.is_none()) {
@@ -550,7 +552,7 @@ pub(crate) async fn delete_with(
     // A purge forgets the source, so it waits until the slot there is dropped.
     let purges = now && source.is_none();
     let (mut deleted, catalog) =
-        state.catalog.update(|catalog| close(catalog, purges, &[])).await?;
+        state.catalog.update(|catalog| close(catalog, purges, &warnings)).await?;
     catalog.main_of(name).inspect(|main| expiry::note(state, main));
 
     for branch in catalog.live_branches_of(name) {
@@ -559,15 +561,15 @@ pub(crate) async fn delete_with(
         }
     }
     if let Some(source) = source {
-        let mut warnings = followed::drop_slot(state, &source).await;
+        warnings.extend(followed::drop_slot(state, &source).await);
         if now {
             deleted = state.catalog.update(|catalog| close(catalog, true, &warnings)).await?.0;
         } else {
             let lost = "the source keeps no more WAL for it, so a recovery may not go on following";
             warnings.push(lost.into());
         }
-        deleted.warnings = warnings;
     }
+    deleted.warnings.extend(warnings);
     drop(changing);
 
     if now {

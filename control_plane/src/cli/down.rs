@@ -8,6 +8,7 @@ use catalog::roles::{CONTROL_PLANE, EndpointKind, Role};
 use catalog::store::roster_store;
 use clap::Args;
 use compute_ctl::Follow;
+use control::status::ClusterStatus;
 use node::directory::cluster::{Cluster, OBJECTS_DIR};
 use node::directory::{local_dirs, mistakes};
 use node::peers::joining::PLACE_FILE;
@@ -15,8 +16,10 @@ use node::processes::{CLUSTER, Process, Processes};
 use node::supervisor::workers::WorkerDir;
 use node::supervisor::{cluster_deletion, computes, process_start};
 use serde_json::json;
+use tokio::time::timeout;
+use wire::problems::ProblemCode;
 
-use crate::cli::{Options, block_on, confirm, print, print_json, warn};
+use crate::cli::{Options, Session, block_on, confirm, print, print_json, warn};
 
 /// Longest that a process may take to stop before it is killed.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -54,6 +57,7 @@ impl Down {
         if self.delete {
             refuse_with_other_hosts(&cluster)?;
             confirm::ask(options, || Ok(Some(loss_by_deletion(&cluster))))?;
+            slots_left(options).into_iter().flatten().for_each(warn);
         }
 
         let processes = Processes::new(&cluster.dir);
@@ -183,6 +187,15 @@ fn delete(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
         )),
         None => Ok(()),
     }
+}
+
+/// The notices of slots that Varve could not drop, if the cluster runs and answers.
+fn slots_left(options: &Options) -> Option<Vec<String>> {
+    let session = Session::connect(options).ok()?;
+    let asking = async { timeout(SILENCE_MAX, session.api.get("/v1/status", &[])).await };
+    let status: ClusterStatus = session.block_on(asking).ok()?.ok()?;
+    let all = status.notices.into_iter().map(|notice| notice.problem);
+    Some(all.filter(|it| it.code == ProblemCode::SlotLeft).map(|it| it.message).collect())
 }
 
 /// Drops the slots that followers have left on their sources, whose names are about to be lost.

@@ -118,6 +118,12 @@ fn a_refresh_mends_a_follower_that_has_lost_its_place() {
     refresh(&cluster, &[]);
     let notices = cluster.json(&["status"])["notices"].to_string();
     assert!(notices.contains("slot-left") && notices.contains("pg_drop_replication_slot"));
+    let advises = |command: &[&str]| {
+        String::from_utf8_lossy(&cluster.output(command).stderr).contains("may still have")
+    };
+    assert!(advises(&["project", "delete", "prod"]));
+    cluster.varve(&["project", "recover", "prod"]);
+    assert!(advises(&["down", "--delete"]));
 }
 
 #[test]

@@ -412,11 +412,13 @@ async fn problems_in(state: &SharedState, project: &str) -> Vec<ClusterProblem> 
         EndpointKind::of_process(process_of(found))
             .is_some_and(|(_, branch)| branch_name::project(&branch) == project)
     };
-    let mut of_catalog = Findings::default();
+    let mut problems = Findings(status.problems);
+    let mut notices = Findings(status.notices);
     if let Some(catalog) = &state.node.view().catalog {
-        crate::status::imports::check_refreshes(catalog, &mut of_catalog);
+        crate::status::imports::check_followers(state, catalog, &mut problems, &mut notices);
+        crate::status::imports::check_refreshes(catalog, &mut problems);
     }
-    status.problems.into_iter().chain(status.notices).chain(of_catalog.0).filter(is_own).collect()
+    problems.0.into_iter().chain(notices.0).filter(is_own).collect()
 }
 
 /// Among nodes, a process is called "ID on NODE".

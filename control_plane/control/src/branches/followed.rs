@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use catalog::Catalog;
 use catalog::branch::Branch;
-use catalog::import::Source;
+use catalog::import::{Import, Source};
 use import::address::Address;
 use import::{connection, slot};
 use jiff::{SignedDuration, Timestamp};
@@ -136,6 +136,12 @@ pub fn is_slot_notice_due(at: Timestamp) -> bool {
     Timestamp::now().duration_since(at) < SignedDuration::from_hours(7 * 24)
 }
 
+/// What to do about the slots that recent refreshes could not drop.
+pub fn slots_left(import: &Import) -> Vec<String> {
+    let recent = import.slots_left.iter().filter(|(_, at)| is_slot_notice_due(**at));
+    recent.map(|(advice, _)| advice.clone()).collect()
+}
+
 /// After a failover behind one address, the earlier primary still has the lasting slot, and Varve
 /// has no way to reach it. Returns what people can do about that.
 pub fn slot_left_behind(state: &SharedState, catalog: &Catalog, source: &Source) -> Option<String> {
@@ -167,7 +173,8 @@ pub async fn drop_slot_with(
         Ok(address) => {
             let advice = slot::drop_everywhere(&address, &source.slot).await;
             // Another host may be a clone of the source, with a copy of its slots.
-            let newer = newer.filter(|newer| newer.hosts == address.hosts);
+            let has_all = |newer: &Address| address.hosts.iter().all(|it| newer.hosts.contains(it));
+            let newer = newer.filter(has_all);
             match newer.filter(|_newer| !advice.is_empty()) {
                 Some(newer) if slot::drop_if_found(&newer, &source.slot).await => Vec::new(),
                 _ => advice,

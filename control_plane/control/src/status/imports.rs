@@ -32,8 +32,7 @@ pub fn check_followers(
             );
             notices.add(&process, ProblemCode::LostByFailover, name, message);
         }
-        let left = import.slots_left.iter().filter(|(_, at)| followed::is_slot_notice_due(**at));
-        let advice = Vec::from_iter(left.map(|(advice, _)| advice.as_str())).join("; ");
+        let advice = followed::slots_left(import).join("; ");
         if !advice.is_empty() {
             notices.add(&process, ProblemCode::SlotLeft, &project.name, advice);
         }
