@@ -466,7 +466,11 @@ fn while_the_store_is_away_only_the_disk_limits_the_caches() {
     assert_eq!(count(), "600000");
     let [store, away] = ["objects", "away"].map(|name| cluster.dir.join(name));
     std::fs::rename(&store, &away).expect("a folder");
-    eventually("the outage is known", || cluster.problems().contains("cannot be used"));
+    // A safekeeper may report the outage seconds before the node that gives out the budget.
+    eventually("the node knows of the outage", || {
+        let log = std::fs::read_to_string(cluster.dir.join("control-plane.log"));
+        log.expect("a log").contains("nothing can be started on this node")
+    });
 
     cluster.limit_caches(2);
     drop_kernels_cache(&cluster);
