@@ -120,9 +120,10 @@ impl Reader {
         });
     }
 
-    /// Fetches the region around a miss if that is a busy one.
+    /// Fetches the region around a miss if that is a busy one. This only saves waiting for the
+    /// object store: the pageserver answers single misses fast enough.
     fn note_miss(&self, file: &Arc<MountedFile>, range: Range<u64>) {
-        if range.end - range.start > LOOKUP_BYTES_MAX {
+        if range.end - range.start > LOOKUP_BYTES_MAX || self.store.delay().is_zero() {
             return;
         }
         let Some(origin) = file.origin() else { return };
