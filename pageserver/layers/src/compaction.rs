@@ -30,7 +30,7 @@ use crate::timeline::Timeline;
 use crate::timeline::whole::WholeValues;
 use crate::tree::Tree;
 use inherit::Inheritance;
-use plan::{Merge, Planner, Reshape, Sizes, Survey, Unreadable};
+use plan::{Division, Merge, Planner, Reshape, Sizes, Survey, Unreadable};
 use rewrite::Rewrite;
 
 /// What one step leaves for the next. None of it has to survive a crash.
@@ -158,12 +158,9 @@ impl Timeline {
         let retention = self.state().retention();
 
         let files = self.files();
+        let division = Division::new(merge, &files.tree, sizes);
         let rewrite = Rewrite {
-            inputs: merge
-                .inputs(&files.tree)
-                .into_iter()
-                .map(|run| files.open(run, &KeyLsn::ALL))
-                .collect(),
+            inputs: division.read.iter().map(|run| files.open(run, &KeyLsn::ALL)).collect(),
             retention: &retention,
             oldest_from: if let Merge::Partition { span, kept: 0 } = merge {
                 Some(span.start)
@@ -171,7 +168,7 @@ impl Timeline {
                 None
             },
             inherited: None,
-            borders: merge.borders(&files.tree),
+            borders: division.borders.clone(),
             file_bytes: sizes.file(),
         };
         drop(files);
@@ -179,7 +176,9 @@ impl Timeline {
         let layers = self.rewrite(rewrite).await?;
         let names = layers.iter().map(|layer| layer.meta.name).collect();
         self.change(|state| {
-            state.edit_tree(layers, |tree, output| merge.apply(tree, output, retention.cutoff))
+            state.edit_tree(layers, |tree, output| {
+                merge.apply(tree, &division, output, retention.cutoff)
+            })
         });
         Ok(names)
     }

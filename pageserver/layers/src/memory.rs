@@ -8,10 +8,10 @@ use std::ops::Bound::{self, Unbounded};
 
 use bytes::{Bytes, BytesMut};
 use foldhash::HashMap;
-use types::{Key, Lsn, Version};
+use types::{Key, KeyKind, Lsn, Version};
 
 use crate::Value;
-use crate::key_lsn::Entry;
+use crate::key_lsn::{Entry, KeyLsn, Span};
 use crate::search::Search;
 
 /// Memory of a key without its versions: its slots in the map and in the set, with the free room
@@ -159,6 +159,31 @@ impl MemoryLayer {
                 self.versions_until(key, at).find(|version| version.value.is_whole())?.clone(),
             ))
         })
+    }
+
+    /// The ranges of neighbouring pages that were written from the first to the last, as those of
+    /// a load are, and that take about `bytes_min` or more. Later layers are unlikely to have them.
+    pub fn appended(&self, bytes_min: u64) -> Vec<Span> {
+        let pages_min = bytes_min * self.keys.len() as u64 / self.bytes().max(1) as u64;
+        let mut keys = self.keys.iter().filter(|key| key.kind == KeyKind::Page).peekable();
+        let mut spans = Vec::new();
+        while let Some(first) = keys.next() {
+            let mut last = first;
+            let follows = |last: &Key, key: &Key| {
+                last.block.checked_add(1).is_some_and(|block| *key == Key { block, ..*last })
+            };
+            while let Some(next) = keys.next_if(|key| follows(last, key)) {
+                last = next;
+            }
+
+            if u64::from(last.block - first.block) >= pages_min
+                && let Some(end_of_first) = self.versions_of(first).last()
+                && self.versions_of(last)[0].lsn > end_of_first.lsn
+            {
+                spans.push(KeyLsn::new(first, Lsn::INVALID)..KeyLsn::new(last, Lsn::MAX).next());
+            }
+        }
+        spans
     }
 
     /// All entries in their order, in pieces of about `piece_bytes`.

@@ -24,6 +24,8 @@ use crate::tree::SharedRun;
 
 /// Bytes of entries that are taken from memory, shortened and encoded at a time.
 const PIECE_BYTES: usize = 4 << 20;
+/// New pages of a table get a file of their own if they take one in this many bytes of a merge.
+const APPENDED_ONE_IN: u64 = 256;
 
 /// A file that is being written.
 struct Output {
@@ -66,15 +68,14 @@ impl RunWriter {
         }
     }
 
-    /// For the output of a merge: a new file also begins after `file_bytes`, and at each of
-    /// `borders`, which come in order.
-    pub fn for_merge(self, file_bytes: u64, borders: Vec<KeyLsn>) -> RunWriter {
-        RunWriter {
-            file_bytes: self.file_bytes.min(file_bytes),
-            borders: borders.into(),
-            is_merge: true,
-            ..self
-        }
+    /// For the output of a merge: a new file also begins after `file_bytes`.
+    pub fn for_merge(self, file_bytes: u64) -> RunWriter {
+        RunWriter { file_bytes: self.file_bytes.min(file_bytes), is_merge: true, ..self }
+    }
+
+    /// A new file also begins at each of `borders`, which come in order.
+    pub fn with_borders(self, borders: Vec<KeyLsn>) -> RunWriter {
+        RunWriter { borders: borders.into(), ..self }
     }
 
     /// For a layer that takes the place of one other: it may have any size.
@@ -173,7 +174,9 @@ impl Timeline {
 
         // The cutoff does not reach what is not uploaded.
         let mut chains = ChainShortener::new(self, &EVERYTHING, Some(SHORT_TIMEOUT));
-        let mut writer = RunWriter::new(self);
+        let appended = frozen.layer.appended(self.context.config.merge_bytes / APPENDED_ONE_IN);
+        let borders = appended.into_iter().flat_map(|span| [span.start, span.end]).collect();
+        let mut writer = RunWriter::new(self).with_borders(borders);
         for mut piece in frozen.layer.pieces(PIECE_BYTES) {
             chains.shorten(&mut piece).await;
             writer = writer.write(piece, false).await?;

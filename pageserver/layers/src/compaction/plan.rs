@@ -7,7 +7,10 @@
 //!
 //! A large table that is imported arrives as *sequential* runs: each begins after the last key of
 //! the one before. A merge would have nothing to sort, so they are rewritten only for the sake of
-//! larger files.
+//! larger files. The same holds for the files with the new pages of a table that is loaded through
+//! SQL, although the rest of their runs has to be merged ([`Division`]).
+
+mod division;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -19,6 +22,7 @@ use crate::key_lsn::{KeyLsn, Span, overlap};
 use crate::layer_meta::{LayerName, Sample};
 use crate::retention::Retention;
 use crate::tree::{Run, SharedRun, Slice, Tree, bytes_of, ends_before};
+pub use division::Division;
 
 /// Most shared runs at rest.
 pub const SHARED_RUNS_MAX: usize = 4;
@@ -92,7 +96,7 @@ pub enum Merge {
 }
 
 impl Merge {
-    /// The runs that it reads.
+    /// The runs that it replaces.
     pub fn inputs<'a>(&self, tree: &'a Tree) -> Vec<&'a Run> {
         match self {
             Merge::Shared(range) => {
@@ -105,18 +109,14 @@ impl Merge {
         }
     }
 
-    /// The keys and LSNs at which its output starts a new file.
-    pub fn borders(&self, tree: &Tree) -> Vec<KeyLsn> {
-        if let Merge::Cut(_) = self {
-            tree.partitions.keys().copied().collect()
-        } else {
-            Vec::new()
-        }
-    }
-
     /// Puts its output, which may be empty, in the place of its inputs. It was written with this
-    /// `cutoff`.
-    pub fn apply(&self, tree: &mut Tree, output: Run, cutoff: Lsn) {
+    /// `division` and this `cutoff`.
+    pub fn apply(&self, tree: &mut Tree, division: &Division, mut output: Run, cutoff: Lsn) {
+        // The repair of a layer may have replaced such a slice since the merge began.
+        let kept = self.inputs(tree).into_iter().flatten().filter(|slice| division.keeps(slice));
+        output.extend(kept.cloned());
+        output.sort_by_key(|slice| slice.span.start);
+
         match self {
             Merge::Shared(range) => {
                 let merged = SharedRun {
@@ -136,7 +136,8 @@ impl Merge {
 
         tree.spread(&output, |runs, mut part| {
             if runs.is_empty() {
-                part.iter_mut().for_each(|slice| slice.cutoff = cutoff);
+                let written = part.iter_mut().filter(|slice| !division.keeps(slice));
+                written.for_each(|slice| slice.cutoff = cutoff);
             }
             runs.push(part);
         });

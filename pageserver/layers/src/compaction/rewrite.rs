@@ -48,7 +48,7 @@ impl Timeline {
             let mut entries = MergedRuns::new(inputs).await?;
             let mut pruner = Pruner::new(self, retention, oldest_from, inherited);
             let mut chains = ChainShortener::new(self, retention, None);
-            let mut writer = RunWriter::new(self).for_merge(file_bytes, borders);
+            let mut writer = RunWriter::new(self).for_merge(file_bytes).with_borders(borders);
             let mut layers = Vec::new();
 
             loop {

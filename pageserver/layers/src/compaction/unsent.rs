@@ -9,7 +9,7 @@ use std::ops::Range;
 use types::Lsn;
 
 use super::merge::MergedRuns;
-use super::plan::{Merge, SHARED_RUNS_MAX, runs_to_keep};
+use super::plan::{Division, Merge, SHARED_RUNS_MAX, Sizes, runs_to_keep};
 use crate::StorageError;
 use crate::files::Files;
 use crate::key_lsn::KeyLsn;
@@ -43,17 +43,20 @@ impl Timeline {
     pub(crate) async fn merge_unsent(&self) -> Result<(), StorageError> {
         let _permit = self.context.unsent_merges.acquire().await;
         let files = self.files();
-        let Some(range) = next_runs(&files, self.context.config.merge_bytes) else { return Ok(()) };
+        let merge_bytes = self.context.config.merge_bytes;
+        let Some(range) = next_runs(&files, merge_bytes) else { return Ok(()) };
 
-        let inputs = &files.tree.shared[range];
+        let inputs = &files.tree.shared[range.clone()];
+        let sizes = Sizes::new(merge_bytes, files.tree.bytes());
+        let division = Division::new(&Merge::Shared(range), &files.tree, sizes);
         // Once the upload has reached them, a manifest may name them, and this work is for nothing.
         let is_wanted = |files: &Files| replaceable(files).contains(&inputs[0]);
         let mut entries = MergedRuns::new(
-            inputs.iter().map(|shared| files.open(&shared.run, &KeyLsn::ALL)).collect(),
+            division.read.iter().map(|run| files.open(run, &KeyLsn::ALL)).collect(),
         )
         .await?;
 
-        let mut writer = RunWriter::new(self);
+        let mut writer = RunWriter::new(self).with_borders(division.borders.clone());
         let mut is_last = false;
         while !is_last {
             if !is_wanted(&self.files()) {
@@ -71,7 +74,8 @@ impl Timeline {
                 && let Some(first) = first
             {
                 state.edit_tree(layers, |tree, output| {
-                    Merge::Shared(first..first + inputs.len()).apply(tree, output, Lsn::INVALID)
+                    let merge = Merge::Shared(first..first + inputs.len());
+                    merge.apply(tree, &division, output, Lsn::INVALID)
                 });
             }
         });

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use layers::{Timeline, Value};
 use types::Lsn;
 
-use crate::pages::{PAGE, assert_content, content, site};
+use crate::pages::{PAGE, assert_content, content, put, site};
 use crate::support::{id, note, open, page, read, until};
 
 /// Each batch fills a layer. As in an import, one in twenty also has a key far from the others.
@@ -49,6 +49,38 @@ async fn sorted_pages_are_rewritten_only_for_larger_files_and_can_be_sent_again(
     }
     for block in 500..1500 {
         assert!(read(&timeline, block, first_end).await == content(block, 0), "block {block}");
+    }
+}
+
+/// As with `INSERT`, each layer also has keys before and after the new pages, and the last page of
+/// one layer is the first of the next.
+#[tokio::test(start_paused = true)]
+async fn the_new_pages_of_a_table_are_not_merged_with_the_rest_of_their_layers() {
+    const INDEX: u32 = 1 << 20;
+    let (site, timeline) = site().await;
+    let mark = |block: u32| Value::Delta(block.to_be_bytes().to_vec().into());
+    let mut lsns = Vec::new();
+    for block in 1..=1500 {
+        let whole = Value::Whole(content(block, 0).into());
+        let counter = Value::Whole(block.to_string().into());
+        let pages = [(block - 1, mark(block)), (block, whole), (INDEX, counter.clone())];
+        let pages = pages.map(|(block, value)| (page(block), value));
+        lsns.push(put(&timeline, pages.into_iter().chain([(note(0), counter)])).await);
+        tokio::time::sleep(Duration::from_millis(2)).await;
+    }
+    timeline.flush().await.unwrap();
+    until("the merges end", || timeline.is_idle()).await;
+    let pages_put = site.bucket.layer_bytes_put.load(Relaxed) as usize / PAGE;
+    assert!(pages_put < 2000, "{pages_put} pages were put");
+
+    let (dir, bucket) = site.die(timeline);
+    let storage = open(dir.path(), &bucket).await;
+    let timeline = storage.open_timeline(id(1)).await.unwrap();
+    for (block, lsns) in (1..).zip(lsns.windows(2)) {
+        let marked = [&content(block, 0), &mark(block + 1).bytes()[..]].concat();
+        assert!(read(&timeline, block, lsns[0]).await == content(block, 0), "block {block}");
+        assert!(read(&timeline, block, lsns[1]).await == marked, "block {block}");
+        assert_eq!(read(&timeline, INDEX, lsns[0]).await, block.to_string().as_bytes());
     }
 }
 

@@ -73,30 +73,27 @@ impl Simulation {
         (start..end, bytes)
     }
 
-    fn merge(&mut self, merge: &Merge) {
-        let inputs: Vec<Run> = merge.inputs(&self.tree).into_iter().cloned().collect();
-        self.largest_merge = self.largest_merge.max(self.content(&inputs, &KeyLsn::ALL).1);
+    fn merge(&mut self, merge: &Merge, sizes: Sizes) {
+        let division = Division::new(merge, &self.tree, sizes);
+        self.largest_merge = self.largest_merge.max(self.content(&division.read, &KeyLsn::ALL).1);
 
-        let borders = [vec![KeyLsn::MIN], merge.borders(&self.tree), vec![KeyLsn::END]].concat();
+        let borders = [&[KeyLsn::MIN], &division.borders[..], &[KeyLsn::END]].concat();
         let mut output = Run::new();
         for border in borders.windows(2) {
-            let (keys, bytes) = self.content(&inputs, &(border[0]..border[1]));
+            let (keys, bytes) = self.content(&division.read, &(border[0]..border[1]));
             output.extend(self.write(keys, bytes));
         }
-        merge.apply(&mut self.tree, output, Lsn::INVALID);
+        merge.apply(&mut self.tree, &division, output, Lsn::INVALID);
     }
 
     /// Does all that the planner asks for in a timeline of `bytes`.
     fn settle(&mut self, bytes: u64) {
         let written_before = self.written;
+        let sizes = Sizes::new(2 * GIB, bytes);
         loop {
             self.deepest = self.deepest.max(self.tree.depth());
-            let planner = Planner {
-                tree: &self.tree,
-                sent: self.tree.shared.len(),
-                sizes: Sizes::new(2 * GIB, bytes),
-                unreadable: &[],
-            };
+            let planner =
+                Planner { tree: &self.tree, sent: self.tree.shared.len(), sizes, unreadable: &[] };
 
             if let Some(reshape) = planner.reshape() {
                 reshape.apply(&mut self.tree);
@@ -108,7 +105,7 @@ impl Simulation {
                 self.largest_backlog = self.largest_backlog.max(self.written - written_before);
                 return;
             }
-            merges.iter().for_each(|merge| self.merge(merge));
+            merges.iter().for_each(|merge| self.merge(merge, sizes));
             if matches!(merges[0], Merge::Cut(_)) {
                 self.tree.sweep();
             }
@@ -116,13 +113,14 @@ impl Simulation {
     }
 }
 
-/// Grows a timeline to 1 TB; `keys` says which keys each flush has. Prints the figures of
-/// `docs/performance.md`.
-fn grow(name: &str, keys: impl Fn(u64) -> Range<u64>) {
+/// Grows a timeline to 1 TB; `files` says which keys and how many bytes the files of each flush
+/// have. Prints the figures of `docs/performance.md`.
+fn grow(name: &str, written_max: f64, files: impl Fn(u64) -> Vec<(Range<u64>, u64)>) {
     let flushes = 1_000_000_000_000 / FLUSH;
     let mut simulation = Simulation::default();
     for flush in 0..flushes {
-        let run = simulation.write(keys(flush), FLUSH);
+        let run = files(flush).into_iter().flat_map(|(keys, bytes)| simulation.write(keys, bytes));
+        let run = run.collect();
         simulation.tree.shared.push(SharedRun { start: Lsn(flush), end: Lsn(flush + 1), run });
         simulation.settle((flush + 1) * FLUSH);
     }
@@ -144,7 +142,7 @@ fn grow(name: &str, keys: impl Fn(u64) -> Range<u64>) {
     println!("{name}: at most {} GiB written between two cuts", largest_backlog / GIB);
 
     assert!(largest_backlog <= 24 * GIB, "H-S64: the cells fall due together");
-    assert!(deepest <= 11 && per_byte(written) <= 8.0 && largest_merge <= 2 * GIB);
+    assert!(deepest <= 11 && per_byte(written) <= written_max && largest_merge <= 2 * GIB);
     assert!(
         (0.999..1.25).contains(&per_byte(tree.bytes())),
         "nothing is lost, and little is there twice"
@@ -153,12 +151,50 @@ fn grow(name: &str, keys: impl Fn(u64) -> Range<u64>) {
 
 #[test]
 fn a_terabyte_of_scattered_keys_stays_within_the_bounds() {
-    grow("scattered", |_| 0..KEYS);
+    grow("scattered", 8.1, |_| vec![(0..KEYS, FLUSH)]);
 }
 
 #[test]
 fn a_terabyte_of_rising_keys_stays_within_the_bounds() {
-    grow("rising", |flush| flush * 100_000..(flush + 1) * 100_000);
+    grow("rising", 1.1, |flush| vec![(flush * 100_000..(flush + 1) * 100_000, FLUSH)]);
+}
+
+#[test]
+fn a_terabyte_of_new_pages_between_a_size_and_an_index_is_hardly_rewritten() {
+    grow("loaded", 1.5, |flush| {
+        let pages = (flush + 1) * 100_000..(flush + 2) * 100_000;
+        vec![(0..100_000, MIB), (pages, FLUSH - 4 * MIB), (KEYS / 2..KEYS, 3 * MIB)]
+    });
+}
+
+#[test]
+fn only_large_slices_with_several_keys_that_nothing_overlaps_stay_as_they_are() {
+    let mut simulation = Simulation::default();
+    let older = [(0..10, FLUSH), (20..30, FLUSH), (40..50, MIB), (60..61, FLUSH)];
+    for files in [&older[..], &[(9..12, MIB), (30..40, FLUSH)]] {
+        let run = files.iter().flat_map(|(keys, bytes)| simulation.write(keys.clone(), *bytes));
+        let run = run.collect();
+        simulation.tree.shared.push(SharedRun { start: Lsn(0), end: Lsn(0), run });
+    }
+
+    let sizes = Sizes::new(2 * GIB, 100 * GIB);
+    let division = Division::new(&Merge::Shared(0..2), &simulation.tree, sizes);
+    assert_eq!(division.borders, [key_lsn(20), key_lsn(30)]);
+    let read = division.read.iter().flatten().map(|slice| key(slice.span.start));
+    assert_eq!(Vec::from_iter(read), [0, 40, 60, 9]);
+}
+
+#[test]
+fn a_file_that_a_cut_takes_over_does_not_count_as_pruned() {
+    let mut simulation = Simulation::default();
+    let run = [simulation.write(0..10, FLUSH), simulation.write(10..20, MIB)].concat();
+    simulation.tree.shared.push(SharedRun { start: Lsn(0), end: Lsn(1), run });
+
+    let division = Division::new(&Merge::Cut(1), &simulation.tree, Sizes::new(2 * GIB, FLUSH));
+    let output = simulation.write(10..20, MIB);
+    Merge::Cut(1).apply(&mut simulation.tree, &division, output, Lsn(7));
+    let cutoffs = Vec::from_iter(simulation.tree.slices().map(|slice| slice.cutoff));
+    assert_eq!(cutoffs, [Lsn::INVALID, Lsn(7)]);
 }
 
 #[test]
