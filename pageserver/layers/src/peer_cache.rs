@@ -60,6 +60,8 @@ pub struct PeerCacheStats {
 struct Held {
     object: Arc<Object>,
     stripes: Vec<Range<u64>>,
+    /// The space that they take once they are copied.
+    bytes: u64,
 }
 
 /// A timeline as it was last announced.
@@ -137,12 +139,10 @@ impl PeerCache {
     /// Its figures.
     pub fn stats(&self) -> PeerCacheStats {
         let Fetcher { cache, counters, .. } = &*self.fetcher;
-        let wanted = self.in_use();
-        let stripes = wanted.iter().flat_map(|held| &held.stripes).map(aligned);
         let age = self.state.lock().requests.get(REQUESTS_MAX - 1).map(Instant::elapsed);
         PeerCacheStats {
             bytes: cache.extents().bytes(),
-            wanted_bytes: stripes.map(|stripe| stripe.end - stripe.start).sum(),
+            wanted_bytes: self.in_use().iter().map(|held| held.bytes).sum(),
             age,
             hits: counters.hits.load(Relaxed),
             misses: counters.misses.load(Relaxed),
@@ -218,9 +218,8 @@ impl PeerCache {
         let cache = &self.fetcher.cache;
         let mut missing = Vec::new();
         for held in self.in_use() {
-            let Held { object, stripes } = &*held;
-            let bytes = stripes.iter().map(aligned).map(|stripe| stripe.end - stripe.start).sum();
-            let is_whole = cache.extents().bytes_of(object.file) >= bytes;
+            let Held { object, stripes, bytes } = &*held;
+            let is_whole = cache.extents().bytes_of(object.file) >= *bytes;
             if !is_whole && object.postponed_until.load(Relaxed) <= cache.now() {
                 let gaps = stripes.iter().flat_map(|own| cache.missing(object, &aligned(own)));
                 missing.extend(gaps.map(|gap| (object.clone(), gap)));
@@ -246,9 +245,10 @@ impl PeerCache {
             let object =
                 Arc::new(Object::named(&prefix, &self.folder(id), name, index_offset..size));
             let is_own = |stripe: &Range<u64>| holders.at(name, stripe.start) == Some(self.node_id);
-            let (stripes, others) = in_stripes(object.all()).partition(is_own);
+            let (stripes, others): (Vec<_>, _) = in_stripes(object.all()).partition(is_own);
+            let bytes = stripes.iter().map(aligned).map(|stripe| stripe.end - stripe.start).sum();
             cache.discard(&object, others).await;
-            all.insert(name, Arc::new(Held { object, stripes }));
+            all.insert(name, Arc::new(Held { object, stripes, bytes }));
         }
 
         if known.is_none_or(|known| known.keys().any(|name| !all.contains_key(name))) {

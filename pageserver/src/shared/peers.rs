@@ -31,7 +31,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(5);
 /// A node that has not answered by then counts as down.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
-/// Each connection to a node carries one request at a time.
+/// Each connection to a node carries one read at a time. An announcement may take one more.
 const CONNECTIONS_MAX: usize = 16;
 
 /// One CopyData message, in JSON. Its answer has the bytes that were asked for, or none.
@@ -117,7 +117,12 @@ impl layers::Peers for Peers {
         let peer =
             self.nodes.lock().get(&node_id).filter(|peer| peer.is_up.load(Relaxed)).cloned()?;
         // If the caller gives up, the answer is still read, so that the connection can be kept.
-        wire::task::spawn(async move { peer.ask(&Request::Read(request)).await }).await.ok()?
+        let read = async move {
+            // A long queue here does not show that the node is down.
+            let _turn = timeout(ANSWER_TIMEOUT, peer.turns.acquire()).await.ok()?;
+            if peer.is_up.load(Relaxed) { peer.ask(&Request::Read(request)).await } else { None }
+        };
+        wire::task::spawn(read).await.ok()?
     }
 }
 
@@ -140,7 +145,6 @@ impl Peer {
     }
 
     async fn exchange(&self, request: &Request) -> Result<Bytes, WireError> {
-        let _turn = self.turns.acquire().await;
         let idle = self.idle.lock().pop();
         let (mut reader, mut writer) = match idle {
             Some(connection) => connection,
