@@ -3,42 +3,44 @@
 //! A lookup reads one page of an index and one of its table, and the index is far smaller. Page by
 //! page, it would take as many requests as it has pages.
 
-use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
+use types::{BLOCK_SIZE, Key};
+
 use crate::chunk::CHUNK_BYTES;
-use crate::names::Segment;
+use crate::names::{BLOCKS_PER_SEGMENT, Segment};
 
 /// One request to the object store carries about this much.
 const REGION_BYTES: u64 = 4 << 20;
 /// A region is fetched after this many misses, so that one miss brings no more than 256 KiB.
-const MISSES_MIN: u32 = 16;
-/// So many misses are remembered for each region that fits into the cache. That is half of
+const MISSES_MIN: u8 = 16;
+/// A period has so many misses for each region that fits into the cache. That is half of
 /// [`MISSES_MIN`]: a region needs twice as large a share of the misses as it takes of the cache.
 const MISSES_PER_REGION: u64 = 8;
 /// Bounds the memory.
-const REMEMBERED_MAX: u64 = 1 << 16;
+const PERIOD_MAX: u64 = 1 << 16;
+/// With so many counters, it is rare that two busy regions share one.
+const COUNTERS_PER_MISS: u64 = 4;
 /// In a smaller cache, one region would displace too much.
 const CACHE_BYTES_MIN: u64 = 16 * REGION_BYTES;
 
-type Region = (Segment, u64);
-
 /// The recent misses of a mount.
+///
+/// They are counted in periods, in a table of a fixed size. Regions may share a counter, but
+/// neighbours do not. A shared counter at worst causes one fetch that was not worth it.
 #[derive(Debug, Default)]
 pub struct Misses {
-    /// The oldest first.
-    recent: VecDeque<Region>,
-    by_region: BTreeMap<Region, Count>,
+    counters: Vec<Counter>,
+    /// The misses that are left of this period.
+    left: u64,
 }
 
-#[derive(Debug, Default)]
-struct Count {
-    /// The region's part of the recent misses.
-    recent: u32,
-    /// Those of them that came after it was last fetched.
-    since_fetch: u32,
-    /// The chunk of the last one. A query that reads some neighbouring pages counts once.
-    last_chunk: Option<u64>,
+#[derive(Clone, Copy, Debug, Default)]
+struct Counter {
+    /// The region's misses in this period, since it was last fetched.
+    misses: u8,
+    /// The chunk of the last one.
+    last_chunk: Option<u8>,
 }
 
 impl Misses {
@@ -47,31 +49,33 @@ impl Misses {
         if cache_bytes < CACHE_BYTES_MIN {
             return None;
         }
-        self.forget_beyond(REMEMBERED_MAX.min(cache_bytes / REGION_BYTES * MISSES_PER_REGION));
+        if self.left == 0 {
+            self.left = PERIOD_MAX.min(cache_bytes / REGION_BYTES * MISSES_PER_REGION);
+            self.counters.clear();
+            self.counters.resize((self.left * COUNTERS_PER_MISS) as usize, Counter::default());
+        }
 
-        let start = offset / REGION_BYTES * REGION_BYTES;
-        let count = self.by_region.entry((file, start)).or_default();
-        let chunk = offset / CHUNK_BYTES;
-        if count.last_chunk.replace(chunk) == Some(chunk) {
+        let place = number_of_region(file, offset) % self.counters.len() as u64;
+        let counter = &mut self.counters[place as usize];
+        let chunk = (offset % REGION_BYTES / CHUNK_BYTES) as u8;
+        // A query that reads some neighbouring pages counts once. So does one that passes through
+        // the region, since it would be past it when the fetch came.
+        if counter.last_chunk.replace(chunk).is_some_and(|last| chunk == last || chunk == last + 1)
+        {
             return None;
         }
-        self.recent.push_back((file, start));
-        count.recent += 1;
-        count.since_fetch = (count.since_fetch + 1) % MISSES_MIN;
-        (count.since_fetch == 0).then_some(start..start + REGION_BYTES)
+        self.left -= 1;
+        counter.misses = (counter.misses + 1) % MISSES_MIN;
+        let start = offset / REGION_BYTES * REGION_BYTES;
+        (counter.misses == 0).then_some(start..start + REGION_BYTES)
     }
+}
 
-    fn forget_beyond(&mut self, remembered: u64) {
-        let excess = self.recent.len().saturating_sub(remembered as usize);
-        for region in self.recent.drain(..excess) {
-            let count = self.by_region.entry(region).or_default();
-            count.recent -= 1;
-            count.since_fetch = count.since_fetch.min(count.recent);
-            if count.recent == 0 {
-                self.by_region.remove(&region);
-            }
-        }
-    }
+/// The regions of a relation have consecutive numbers, from an arbitrary one on.
+fn number_of_region((file, segment): Segment, offset: u64) -> u64 {
+    let first = crc32c::crc32c(&Key::size(file).encode());
+    let start = u64::from(segment) * u64::from(BLOCKS_PER_SEGMENT) * BLOCK_SIZE as u64;
+    u64::from(first) + (start + offset) / REGION_BYTES
 }
 
 #[cfg(test)]
@@ -99,7 +103,6 @@ mod tests {
                 }
             }
         }
-        assert!(misses.by_region.len() <= misses.recent.len());
         fetched.map(|regions| regions.len())
     }
 
@@ -118,6 +121,15 @@ mod tests {
             let mut misses = Misses::default();
             (0..64).filter_map(|read| misses.note(TABLE, read % 2 * step, 1 << 30)).count()
         };
-        assert_eq!((fetches(8192), fetches(CHUNK_BYTES)), (0, 4));
+        assert_eq!((fetches(8192), fetches(2 * CHUNK_BYTES)), (0, 4));
+    }
+
+    #[test]
+    fn a_pass_over_a_table_fetches_nothing_behind_it() {
+        for pages in [1, 8, 31, 32, 33, 64] {
+            let mut misses = Misses::default();
+            let mut offsets = (0..1 << 30).step_by(pages * BLOCK_SIZE);
+            assert!(offsets.all(|offset| misses.note(TABLE, offset, 1 << 30).is_none()), "{pages}");
+        }
     }
 }

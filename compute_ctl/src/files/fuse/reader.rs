@@ -120,10 +120,9 @@ impl Reader {
         });
     }
 
-    /// Fetches the region around a miss if that is a busy one. This only saves waiting for the
-    /// object store: the pageserver answers single misses fast enough.
+    /// Fetches the region around a miss if that is a busy one.
     fn note_miss(&self, file: &Arc<MountedFile>, range: Range<u64>) {
-        if range.end - range.start > LOOKUP_BYTES_MAX || self.store.delay().is_zero() {
+        if range.end - range.start > LOOKUP_BYTES_MAX {
             return;
         }
         let Some(origin) = file.origin() else { return };
