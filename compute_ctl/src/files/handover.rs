@@ -34,6 +34,9 @@ use crate::files::data_directory::WarmFile;
 /// How long a starting primary waits for the replica to catch up and write its buffers. Clients
 /// wait meanwhile.
 pub const TIMEOUT: Duration = Duration::from_secs(3);
+/// The most ranges of missing pages that a replica describes. They take about 12 MB, which leaves
+/// most of [`TIMEOUT`] to the replica's Postgres.
+pub const GAPS_MAX: usize = 500_000;
 
 /// A primary's request, and where the answer goes.
 pub type Asked = (HandoverRequest, oneshot::Sender<anyhow::Result<Handover>>);

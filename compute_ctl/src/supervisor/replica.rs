@@ -231,7 +231,8 @@ async fn hand_over(
     );
 
     let mount = compute.mount.as_ref().context("it has no FUSE")?;
-    Ok(Handover { files: mount.hand_over(handover::directory(&compute.config.local_dir)).await? })
+    let directory = handover::directory(&compute.config.local_dir);
+    Ok(Handover { files: mount.hand_over(directory, handover::GAPS_MAX).await? })
 }
 
 /// The results of a start that the running replica needs.

@@ -133,7 +133,7 @@ pub struct HandoverRequest {
 /// request.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Handover {
-    /// All files of pages of which the replica had some part.
+    /// Files of pages of which the replica had some part.
     pub files: Vec<HandedFile>,
 }
 

@@ -219,22 +219,25 @@ impl Files {
         self.find(path).map(|file| file.read_whole()).transpose()
     }
 
-    /// Links all files of pages into `directory`, each named by its index in the returned list.
+    /// Links the files of pages into `directory`, each named by its index in the returned list.
     /// None of them may be used afterwards.
-    pub fn hand_over(&self, directory: &Path) -> io::Result<Vec<HandedFile>> {
+    ///
+    /// Files are left out if the list would get more than `gaps_max` gaps between local pages.
+    pub fn hand_over(&self, directory: &Path, gaps_max: usize) -> io::Result<Vec<HandedFile>> {
         let mut handed = Vec::new();
+        let mut gaps_left = gaps_max;
         for (path, file) in
             self.read().files().into_iter().filter(|(path, _)| pagefs::parse(path).is_some())
         {
             let link = directory.join(handed.len().to_string());
-            if let Some((size, remote)) =
-                file.hand_over(&link, |contents| (contents.size(), contents.hand_over()))?
-            {
-                handed.push(HandedFile {
-                    path,
-                    size,
-                    remote: remote.into_iter().map(|range| [range.start, range.end]).collect(),
-                });
+            let linked = file.hand_over(&link, |contents| (contents.size(), contents.hand_over()));
+            let Some((size, remote)) = linked? else { continue };
+            if let Some(left) = gaps_left.checked_sub(remote.len()) {
+                gaps_left = left;
+                let remote = remote.into_iter().map(|range| [range.start, range.end]).collect();
+                handed.push(HandedFile { path, size, remote });
+            } else {
+                std::fs::remove_file(link)?;
             }
         }
         Ok(handed)

@@ -310,14 +310,18 @@ impl Mounted {
         changes
     }
 
-    /// Gives all pages to another mount, through `directory`, which is emptied or created first.
-    /// Postgres must have ended, and this mount ends next.
-    pub async fn hand_over(&self, directory: PathBuf) -> io::Result<Vec<HandedFile>> {
+    /// Gives its pages to another mount, through `directory`, which is emptied or created first.
+    /// Postgres must have ended, and this mount ends next. See [`Files::hand_over`].
+    pub async fn hand_over(
+        &self,
+        directory: PathBuf,
+        gaps_max: usize,
+    ) -> io::Result<Vec<HandedFile>> {
         self.give_away(move |files| {
             let _ = std::fs::remove_dir_all(&directory);
             std::os::unix::fs::DirBuilderExt::mode(&mut std::fs::DirBuilder::new(), 0o700)
                 .create(&directory)?;
-            files.hand_over(&directory)
+            files.hand_over(&directory, gaps_max)
         })
         .await
     }

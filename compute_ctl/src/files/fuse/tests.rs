@@ -520,3 +520,40 @@ async fn sealed_pages_get_their_order_of_use_from_the_working_set() {
     assert_eq!(second.mounted.working_set().await, stored);
     second.mounted.unmount().await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_file_with_too_many_gaps_is_not_handed_over() {
+    for (gaps_max, files) in [(3, 1), (2, 0)] {
+        let setup = Setup::new(4000).await;
+        let read = |mount: &Path| {
+            let file = open(&mount.join(PATH));
+            for block in [3000, 1000] {
+                file.read_exact_at(&mut [0; BLOCK_SIZE], block * BLOCK_SIZE as u64).unwrap();
+            }
+        };
+        setup.blocking(read).await;
+
+        let directory = setup.dir.path().join("handover");
+        let handed = setup.mounted.hand_over(directory.clone(), gaps_max).await.unwrap();
+        assert_eq!((handed.len(), fs::read_dir(directory).unwrap().count()), (files, files));
+        setup.mounted.unmount().await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn warming_does_not_fail_for_a_file_that_a_commit_has_dropped() {
+    for (reason, fails) in [(Reason::NotFound, false), (Reason::Unreadable, true)] {
+        let setup = Setup::new(128).await;
+        let refusal = PageClientError::Refused { question: "".into(), reason, message: "".into() };
+        setup.fake.trouble.lock().insert(5, refusal);
+        let chunks = (0..4).map(|number| ((FILE, 0), (number, u64::MAX, 0)));
+        setup.mounted.prefetch(&pagefs::WorkingSet::new(Default::default(), chunks)).await;
+
+        let warming = setup.cache.warming.lock().clone().unwrap();
+        assert_eq!(
+            (warming.error.is_some(), warming.done_bytes < warming.total_bytes),
+            (fails, fails)
+        );
+        setup.mounted.unmount().await.unwrap();
+    }
+}

@@ -3,6 +3,7 @@
 //! No read waits for warming: it fetches its pages itself, even if they are on their way. Warming
 //! evicts nothing of this endpoint, and pauses for scans, which need the same processors.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,6 +13,7 @@ use pagefs::{Millis, REQUEST_BLOCKS, Segment, WorkingSet};
 use tokio::time::{Instant, sleep};
 use types::{BLOCK_SIZE, BlockNumber};
 use wire::cache::Warming;
+use wire::pages::Reason;
 
 use super::files::Files;
 use super::mounted_file::{MountedFile, ReadError};
@@ -52,7 +54,7 @@ pub async fn fetch_working_set(files: &Files, store: &Store, working_set: &Worki
     let requests = working_set.requests(store.cache.first_share / 32 * 31);
     let total_bytes = requests.clone().map(|(_, blocks)| bytes_of(&blocks)).sum();
     let progress = Warming { running: true, total_bytes, ..Warming::default() };
-    Run { files, store, progress }.fetch(&|| Box::new(requests.clone())).await;
+    Run::new(files, store, progress).fetch(&|| Box::new(requests.clone())).await;
 }
 
 /// Fetches all pages, as far as they fit. Small relations come first.
@@ -69,7 +71,7 @@ pub async fn fetch_branch(files: &Arc<Files>, store: &Store) {
         starts.map(move |start| (segment, Vec::from_iter(start..end.min(start + REQUEST_BLOCKS))))
     });
     let progress = Warming { running: true, whole_branch: true, total_bytes, ..Warming::default() };
-    Run { files, store, progress }.fetch(&|| Box::new(requests.clone())).await;
+    Run::new(files, store, progress).fetch(&|| Box::new(requests.clone())).await;
 }
 
 const fn bytes_of(blocks: &[BlockNumber]) -> u64 {
@@ -80,9 +82,16 @@ struct Run<'a> {
     files: &'a Files,
     store: &'a Store,
     progress: Warming,
+    /// The block from which the pageserver lacks a file. A commit has dropped or truncated it, and
+    /// Postgres may not have changed it yet.
+    gone: BTreeMap<Segment, BlockNumber>,
 }
 
-impl Run<'_> {
+impl<'a> Run<'a> {
+    const fn new(files: &'a Files, store: &'a Store, progress: Warming) -> Run<'a> {
+        Run { files, store, progress, gone: BTreeMap::new() }
+    }
+
     async fn fetch(mut self, requests: &(dyn Fn() -> Requests + Sync)) {
         self.count_local(requests()).await;
         if self.progress.remaining_bytes() > 0 {
@@ -90,7 +99,7 @@ impl Run<'_> {
             // Queries have fetched and evicted pages meanwhile.
             self.count_local(requests()).await;
         }
-        // A table that was dropped meanwhile is refused, and not missing.
+        // Queries may have fetched what was refused here.
         if self.progress.remaining_bytes() == 0 {
             self.progress.error = None;
         }
@@ -100,7 +109,7 @@ impl Run<'_> {
 
     async fn count_local(&mut self, mut requests: Requests) {
         self.progress.done_bytes = self.progress.total_bytes;
-        while let Some((_, blocks)) = self.next_needed(&mut requests).await {
+        while let Some((_, (_, blocks))) = self.next_needed(&mut requests).await {
             self.progress.done_bytes -= bytes_of(&blocks);
         }
     }
@@ -123,17 +132,17 @@ impl Run<'_> {
             let is_paused = self.store.is_scanned() && paused < PAUSE_MAX;
             if running.len() as u64 <= window / 2 && !is_paused {
                 while (running.len() as u64) < window.min(room)
-                    && let Some((file, blocks)) = next.take()
+                    && let Some((file, (segment, blocks))) = next.take()
                 {
-                    running.push(async move {
-                        file.warm(&blocks, used_at).await.map(|()| bytes_of(&blocks))
-                    });
+                    running.push(
+                        async move { (file.warm(&blocks, used_at).await, (segment, blocks)) },
+                    );
                     used_at = (cache.now() - AGE_OF_UNUSED).max(used_at.saturating_sub(1));
                     next = self.next_needed(&mut requests).await;
                 }
             }
 
-            let Some(outcome) = running.next().await else {
+            let Some((outcome, (segment, blocks))) = running.next().await else {
                 let (time, rounds) = last_answer;
                 if room > 0 {
                     paused += POLL_INTERVAL;
@@ -148,7 +157,17 @@ impl Run<'_> {
             last_answer = (Instant::now(), cache.rounds());
             answers += 1;
             match outcome {
-                Ok(bytes) => self.progress.done_bytes += bytes.min(self.progress.remaining_bytes()),
+                Ok(()) => {
+                    self.progress.done_bytes +=
+                        bytes_of(&blocks).min(self.progress.remaining_bytes())
+                }
+                Err(ReadError::Remote(PageClientError::Refused {
+                    reason: Reason::NotFound,
+                    ..
+                })) => {
+                    let first = self.gone.entry(segment).or_insert(blocks[0]);
+                    *first = blocks[0].min(*first);
+                }
                 Err(error) => {
                     tracing::debug!(%error, "some pages were not fetched ahead");
                     self.progress.error = Some(error.to_string());
@@ -162,17 +181,15 @@ impl Run<'_> {
     }
 
     /// The next blocks that are neither local nor on their way.
-    async fn next_needed(
-        &self,
-        requests: &mut Requests,
-    ) -> Option<(Arc<MountedFile>, Vec<BlockNumber>)> {
+    async fn next_needed(&self, requests: &mut Requests) -> Option<(Arc<MountedFile>, Request)> {
         for (segment, mut blocks) in requests {
             tokio::task::consume_budget().await;
             let Some(file) = self.files.find_segment(segment) else { continue };
             let contents = file.contents();
-            blocks.retain(|block| contents.needs(*block));
+            let end = self.gone.get(&segment).copied().unwrap_or(BlockNumber::MAX);
+            blocks.retain(|block| *block < end && contents.needs(*block));
             if !blocks.is_empty() {
-                return Some((file.clone(), blocks));
+                return Some((file.clone(), (segment, blocks)));
             }
         }
         None
