@@ -31,7 +31,9 @@ pub const TEMPLATES: &str = "initdb-copies";
 
 /// The directory that has one for each process whose files Postgres must reach.
 pub fn of_endpoints(cluster: &Cluster) -> anyhow::Result<PathBuf> {
-    let is_reachable = postgres::is_reachable(&cluster.dir, cluster.postgres_ids()?);
+    // Each Postgres gets a /dev/shm of its own, which hides the machine's.
+    let is_reachable = postgres::is_reachable(&cluster.dir, cluster.postgres_ids()?)
+        && !cluster.dir.starts_with("/dev/shm");
     Ok(if is_reachable { cluster.dir.clone() } else { outside_dir(cluster) })
 }
 
@@ -193,6 +195,16 @@ mod tests {
         std::fs::remove_file(log).unwrap();
         delete_working_files(&dir).unwrap();
         assert!(!dir.exists());
+    }
+
+    #[test]
+    fn postgres_does_not_work_in_the_machines_shared_memory() {
+        let scratch = tempfile::Builder::new()
+            .permissions(std::os::unix::fs::PermissionsExt::from_mode(0o755))
+            .tempdir_in("/dev/shm")
+            .unwrap();
+        let cluster = cluster_with(scratch.path(), &[]);
+        assert_eq!(of_endpoints(&cluster).unwrap(), outside_dir(&cluster));
     }
 
     #[test]
