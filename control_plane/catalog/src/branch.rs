@@ -123,6 +123,10 @@ pub struct Placement {
     /// learn of later wakes and sleeps.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub begins_asleep: bool,
+    /// Varve has started it for its own work, and stops it afterwards unless a client or a command
+    /// asks for it first. Earlier versions drop this field, and it then goes on running.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_temporary: bool,
 }
 
 impl Placement {

@@ -109,6 +109,14 @@ impl Catalog {
         });
     }
 
+    /// Sets [`Placement::is_temporary`]. The placement stays the one that was seen.
+    pub fn set_temporary(&mut self, seen: &SeenEndpoint, is_temporary: bool) {
+        self.branches.change(seen.timeline_id, |branch| {
+            let placement = Placement { is_temporary, ..branch.placement(seen.kind) };
+            branch.set_placement(seen.kind, placement);
+        });
+    }
+
     /// Takes an endpoint from its node, which then stops it. Returns its branch.
     pub fn release(
         &mut self,

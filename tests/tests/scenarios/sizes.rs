@@ -7,6 +7,26 @@ use serde_json::json;
 
 const BUFFERS: &str = "SHOW shared_buffers";
 
+/// The first start of a replica needs its primary to run for a moment.
+#[test]
+fn a_primary_that_is_started_for_a_replica_stays_only_for_a_client() {
+    let cluster = Cluster::start(&[]);
+    for (project, client_after) in [("a", Some(0)), ("b", Some(100)), ("c", None)] {
+        cluster.varve(&["project", "create", project]);
+        let main = format!("{project}:main");
+        let way = cluster.way(&main);
+        std::thread::scope(|scope| {
+            scope.spawn(|| cluster.varve(&["endpoint", "start", &main, "--replica"]));
+            if let Some(millis) = client_after {
+                std::thread::sleep(std::time::Duration::from_millis(millis));
+                assert_eq!(way.sql("SELECT 1 FROM pg_sleep(2)"), "1");
+            }
+        });
+        let primary = &cluster.json(&["endpoint", "list", "--project", project])[0];
+        assert_eq!(primary["should_run"], client_after.is_some(), "{primary}");
+    }
+}
+
 #[test]
 fn a_projects_key_sets_sizes_and_settings_below_the_ceilings() {
     let cluster = Cluster::start(&[]);

@@ -26,7 +26,7 @@ use types::Generation;
 use wire::http::{ApiError, ErrorCode};
 
 use self::connection::{proxy_hosts, urlencode};
-use self::placement::Stop;
+use self::placement::{Start, Stop};
 
 /// Whether an endpoint accepts connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -233,14 +233,14 @@ pub async fn start(
     name: &str,
     kind: EndpointKind,
 ) -> Result<Endpoint, ApiError> {
-    start_on(state, name, kind, false).await?;
+    start_on(state, name, kind, Start::Wanted).await?;
     let endpoint = describe_named(state, name, kind).await?;
     if endpoint.state != EndpointState::Stopped || state.node.is_standalone() {
         return Ok(endpoint);
     }
 
     // Its node was lost in this moment: wait for the next one.
-    start_on(state, name, kind, false).await?;
+    start_on(state, name, kind, Start::Wanted).await?;
     describe_named(state, name, kind).await
 }
 
@@ -280,7 +280,7 @@ async fn start_on(
     state: &SharedState,
     name: &str,
     kind: EndpointKind,
-    has_stopped_it: bool,
+    why: Start,
 ) -> Result<(), ApiError> {
     if kind > EndpointKind::FIRST_REPLICA {
         state.require_level(FeatureLevel::SIZES)?;
@@ -288,11 +288,11 @@ async fn start_on(
     if kind.is_replica() {
         write_checkpoint(state, name).await?;
     }
-    placement::start(state, name, kind, has_stopped_it).await
+    placement::start(state, name, kind, why).await
 }
 
 /// Starts the primary of a branch that [lacks a checkpoint](Branch::lacks_checkpoint), and stops it
-/// again unless it should run. A crash in between leaves the primary running.
+/// again as [`stop_again`] does. A crash in between leaves the primary running.
 pub async fn write_checkpoint(state: &SharedState, name: &str) -> Result<(), ApiError> {
     let catalog = state.catalog.get().await?;
     let branch = catalog.live_branch(name)?.clone();
@@ -305,7 +305,7 @@ pub async fn write_checkpoint(state: &SharedState, name: &str) -> Result<(), Api
 
     // The planner would start the replica as soon as the primary has a generation.
     let _operation = state.node.begin_operation(branch.timeline_id);
-    placement::start(state, name, EndpointKind::Primary, false).await?;
+    placement::start(state, name, EndpointKind::Primary, Start::Temporary).await?;
     if !branch.placement.should_run {
         stop_again(state, &branch).await?;
     }
@@ -313,11 +313,12 @@ pub async fn write_checkpoint(state: &SharedState, name: &str) -> Result<(), Api
 }
 
 /// Stops a primary that Varve has started for itself, in the way in which it was stopped `before`.
+/// One that clients may start goes on running if it was asked for meanwhile.
 pub async fn stop_again(state: &SharedState, before: &Branch) -> Result<(), ApiError> {
     let how = match before.placement {
         Placement { is_removed: true, .. } => Stop::Removed,
         Placement { is_stopped: true, .. } => Stop::OnPurpose,
-        _ => Stop::UntilNeeded,
+        _ => Stop::UnlessWanted,
     };
     stop_as(state, &before.name, EndpointKind::Primary, how).await.map(drop)
 }
@@ -387,7 +388,7 @@ pub async fn restart(
         placement::stop(state, branch, kind, Stop::as_before(was.should_run)).await?;
     drop(placing);
 
-    start_on(state, branch, kind, has_stopped_it).await?;
+    start_on(state, branch, kind, Start::after(has_stopped_it)).await?;
     describe_named(state, branch, kind).await
 }
 
@@ -462,7 +463,10 @@ impl Paused {
         self.locks.clear();
         let mut reasons = Vec::new();
         for (kind, has_stopped_it) in self.were_running.iter().rev() {
-            let Err(error) = start_on(state, name, *kind, *has_stopped_it).await else { continue };
+            let Err(error) = start_on(state, name, *kind, Start::after(*has_stopped_it)).await
+            else {
+                continue;
+            };
             reasons.push(error.clone());
             // The planner starts the replica once the primary serves.
             if matches!(error.code, ErrorCode::ScriptRunning | ErrorCode::ScriptFailed) {

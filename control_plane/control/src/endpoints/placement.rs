@@ -43,6 +43,24 @@ const PORT_ATTEMPTS: usize = 20;
 /// How often a change is made again because the planner has changed the placement meanwhile.
 const ATTEMPTS: usize = 5;
 
+/// Why an endpoint is started.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Start {
+    /// A command or a client wants it.
+    Wanted,
+    /// The same, and the caller has seen to it that it has stopped on its last node.
+    AfterStop,
+    /// For Varve's own work, which ends with a [`Stop::UnlessWanted`].
+    Temporary,
+}
+
+impl Start {
+    /// The start that follows a [`stop`] with this result.
+    pub const fn after(has_stopped_it: bool) -> Start {
+        if has_stopped_it { Start::AfterStop } else { Start::Wanted }
+    }
+}
+
 /// For how long an endpoint is stopped.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Stop {
@@ -50,7 +68,9 @@ pub enum Stop {
     ForNow,
     /// Until a command or a client of the proxy starts it.
     UntilNeeded,
-    /// Until a command does.
+    /// The same, but not at all if one of them has asked for it since a [`Start::Temporary`].
+    UnlessWanted,
+    /// Until a command starts it.
     OnPurpose,
     /// The same, and the branch counts as having no such endpoint.
     Removed,
@@ -69,15 +89,15 @@ pub async fn lock(state: &SharedState, branch: &str, kind: EndpointKind) -> Owne
 }
 
 /// Gives an endpoint a node unless it has one, and returns once it accepts connections. One that is
-/// on its way to another node first has to stop on its last, unless `has_stopped_it` says that the
-/// caller has seen to that.
+/// on its way to another node first has to stop on its last, except in a
+/// [`Start::AfterStop`].
 pub async fn start(
     state: &SharedState,
     name: &str,
     kind: EndpointKind,
-    has_stopped_it: bool,
+    why: Start,
 ) -> Result<(), ApiError> {
-    start_if(state, name, kind, has_stopped_it, |_, _| Ok(())).await
+    start_if(state, name, kind, why, |_, _| Ok(())).await
 }
 
 /// As [`start`], if `check` allows it. No stop of this node comes between the two.
@@ -85,7 +105,7 @@ pub async fn start_if(
     state: &SharedState,
     name: &str,
     kind: EndpointKind,
-    has_stopped_it: bool,
+    why: Start,
     check: fn(&Branch, EndpointKind) -> Result<(), ApiError>,
 ) -> Result<(), ApiError> {
     let deadline = Instant::now() + TIMEOUT;
@@ -94,8 +114,7 @@ pub async fn start_if(
         if let Ok(branch) = state.catalog.get().await?.live_branch(name) {
             check(branch, kind)?;
         }
-        let branch =
-            retry_if_changed(|| place_if_needed(state, name, kind, has_stopped_it)).await?;
+        let branch = retry_if_changed(|| place_if_needed(state, name, kind, why)).await?;
         drop(placing);
         // The planner would not place it during an operation, so this looks again.
         if branch.placement(kind).node_id.is_none() && Instant::now() < deadline {
@@ -116,10 +135,12 @@ pub async fn start_if(
     }
 }
 
-/// Has a primary started, and does not wait for it.
+/// Begins a [`Start::Temporary`] of a primary, and does not wait for it.
 pub async fn begin_start(state: &SharedState, name: &str) -> Result<(), ApiError> {
     let _placing = lock(state, name, EndpointKind::Primary).await;
-    retry_if_changed(|| place_if_needed(state, name, EndpointKind::Primary, false)).await.map(drop)
+    retry_if_changed(|| place_if_needed(state, name, EndpointKind::Primary, Start::Temporary))
+        .await
+        .map(drop)
 }
 
 /// Fails if a client of the proxy may not start an endpoint.
@@ -146,17 +167,17 @@ pub async fn place_for_client(
     let attempt = || async {
         let branch = state.catalog.get().await?.live_branch(name)?.clone();
         check_startable(&branch, kind)?;
-        if branch.placement(kind).should_run {
+        if branch.placement(kind).should_run && !branch.placement(kind).is_temporary {
             return Ok(branch);
         }
-        place_if_needed(state, name, kind, false).await
+        place_if_needed(state, name, kind, Start::Wanted).await
     };
     retry_if_changed(attempt).await.map(drop)
 }
 
-async fn retry_if_changed<F: Future<Output = Result<Branch, ApiError>>>(
+async fn retry_if_changed<T, F: Future<Output = Result<T, ApiError>>>(
     attempt: impl Fn() -> F,
-) -> Result<Branch, ApiError> {
+) -> Result<T, ApiError> {
     for _ in 1..ATTEMPTS {
         match attempt().await {
             Err(error) if error.code == ErrorCode::BranchChanged => {}
@@ -172,7 +193,7 @@ async fn place_if_needed(
     state: &SharedState,
     name: &str,
     kind: EndpointKind,
-    has_stopped_it: bool,
+    why: Start,
 ) -> Result<Branch, ApiError> {
     let branch = state.catalog.get().await?.live_branch(name)?.clone();
     // The node that has its unlogged tables may have been resumed a moment ago.
@@ -197,10 +218,22 @@ async fn place_if_needed(
         .endpoint(&branch, kind)
         .is_some_and(|report| report.is_down || is_marked || has_died(report));
     let is_moving = placement.should_run
-        && !has_stopped_it
+        && why != Start::AfterStop
         && view.reports.keys().any(|node_id| view.may_have_process(*node_id, &branch, kind));
     let is_under_way = if placement.node_id.is_some() { !is_down } else { is_moving };
+    // Clients must not keep an endpoint running that was stopped on purpose.
+    let is_temporary = why == Start::Temporary
+        && (placement.is_temporary || !(placement.should_run || placement.is_stopped));
     if is_under_way {
+        if placement.is_temporary && !is_temporary {
+            let seen = SeenEndpoint::of(&branch, kind);
+            let keep = |catalog: &mut Catalog| {
+                catalog.same_endpoint(&seen)?;
+                catalog.set_temporary(&seen, false);
+                Ok::<(), ApiError>(())
+            };
+            state.catalog.update(keep).await?;
+        }
         return Ok(branch);
     }
 
@@ -216,7 +249,7 @@ async fn place_if_needed(
         let message = format!("no node can run the endpoint of '{name}' now: {reason}");
         ApiError::unavailable(ErrorCode::NoNode, message)
     })?;
-    place(state, &branch, kind, target, load_max).await
+    place(state, &branch, kind, (target, load_max), is_temporary).await
 }
 
 /// Gives an endpoint to `target`, unless other starts have brought that to `load_max`. At its first
@@ -225,8 +258,8 @@ async fn place(
     state: &SharedState,
     branch: &Branch,
     kind: EndpointKind,
-    target: NodeId,
-    load_max: usize,
+    (target, load_max): (NodeId, usize),
+    is_temporary: bool,
 ) -> Result<Branch, ApiError> {
     let seen = SeenEndpoint::of(branch, kind);
     let needs_port = branch.has_ports()
@@ -248,7 +281,9 @@ async fn place(
         if needs_port {
             give_port(catalog)?;
         }
-        Ok(catalog.place(&seen, target, Generation(0))?)
+        let placed = catalog.place(&seen, target, Generation(0))?;
+        catalog.set_temporary(&seen, is_temporary);
+        Ok(placed)
     });
     let placed = placed.await?;
 
@@ -337,16 +372,24 @@ pub async fn stop(
         let before = state.catalog.get().await?.branch(name)?.clone();
         let placement = before.placement(kind);
         let seen = SeenEndpoint::of(&before, kind);
-        if how == Stop::Removed && !placement.is_removed {
+        if how == Stop::UnlessWanted {
+            let release = |catalog: &mut Catalog| {
+                let is_temporary = catalog.same_endpoint(&seen)?.placement(kind).is_temporary;
+                Ok(is_temporary && catalog.release(&seen, false).is_ok())
+            };
+            // Without a change, this must not fail for an outage of the store.
+            let is_released = placement.is_temporary && state.catalog.update_if(release).await?;
+            return Ok(is_released.then_some(before));
+        } else if how == Stop::Removed && !placement.is_removed {
             state.catalog.update(|catalog| Ok(catalog.remove_endpoint(&seen)?)).await?;
         } else if how == Stop::OnPurpose && !placement.is_stopped {
             state.catalog.update(|catalog| Ok(catalog.stop_on_purpose(&seen)?)).await?;
         } else if placement.node_id.is_some() || placement.should_run != should_run {
             state.catalog.update(|catalog| Ok(catalog.release(&seen, should_run)?)).await?;
         }
-        Ok(before)
+        Ok(Some(before))
     };
-    let before = retry_if_changed(release).await?;
+    let Some(before) = retry_if_changed(release).await? else { return Ok(false) };
 
     // Somebody has to depose a primary whose node does not learn of the change. If it is to run
     // again, its next start does that; if it is deleted, the end of its timeline; and otherwise the

@@ -178,7 +178,8 @@ pub async fn run_on<R: Request>(
     check_startable(branch, kind)?;
     await_storage(state, &branch.name).await?;
     // A stop may be under way, and must not be undone.
-    placement::start_if(state, &branch.name, kind, false, check_startable).await?;
+    placement::start_if(state, &branch.name, kind, placement::Start::Wanted, check_startable)
+        .await?;
     let id = endpoints::describe_named(state, &branch.name, kind).await?.id;
 
     // The name must not have passed to another branch meanwhile.

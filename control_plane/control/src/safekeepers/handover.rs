@@ -15,6 +15,7 @@ use types::TimelineId;
 use wire::http::{ApiError, ErrorCode};
 
 use crate::endpoints;
+use crate::endpoints::placement::{self, Start};
 use crate::safekeepers::copies::{self, PARALLEL};
 
 /// Longest that a caller waits for the last timelines. The planner goes on after that.
@@ -128,8 +129,10 @@ pub async fn elect_leader(state: &SharedState, id: TimelineId) -> Result<(), Api
 
     // A script comes after the election, and may fail or take hours.
     let started = match catalog.script_due(before) {
-        Some(_) => endpoints::placement::begin_start(state, &before.name).await,
-        None => endpoints::start(state, &before.name, EndpointKind::Primary).await.map(drop),
+        Some(_) => placement::begin_start(state, &before.name).await,
+        None => {
+            placement::start(state, &before.name, EndpointKind::Primary, Start::Temporary).await
+        }
     };
     let deadline = Instant::now() + TIMEOUT;
     let is_waiting = || state.node.storage.lock().handovers.waiting().any(|(own, ..)| own == id);

@@ -82,6 +82,13 @@ pub async fn locate(state: &SharedState, id: &str) -> Result<Location, Refusal> 
         _ if branch.is_followed && kind == EndpointKind::Primary => {
             closed("this branch follows its source", "Connect to a branch of it, or to its replica")
         }
+        // The request for a start keeps it from being stopped under this client. Once the operation
+        // is over, even by a crash, nothing is going to stop it.
+        Some(_)
+            if placement.is_temporary && state.node.view().is_in_operation(branch.timeline_id) =>
+        {
+            Home::None
+        }
         Some(node_id) if node_id == state.node.id() => Home::Here,
         Some(node_id) => Home::Node(node_id),
         None if branch.recovery == Some(catalog::branch::Recovery::LeftBehind) => {
