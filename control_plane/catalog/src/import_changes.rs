@@ -281,6 +281,17 @@ impl Catalog {
         self.change_project(main.project(), |project| _ = project.import.as_mut().map(change))
     }
 
+    /// Replaces the advice on slots that the deletion of `project` has left. It has the time of
+    /// that deletion, which tells it from that of refreshes.
+    pub fn set_slots_of_deletion(&mut self, project: &str, advice: &[String]) {
+        let Some(mut project) = self.projects.get(project).cloned() else { return };
+        if let (Some(import), Some(deleted_at)) = (&mut project.import, project.deleted_at) {
+            import.slots_left.retain(|_, at| *at != deleted_at);
+            import.slots_left.extend(advice.iter().map(|one| (one.clone(), deleted_at)));
+            self.projects.put(project);
+        }
+    }
+
     /// Makes the `main` of a project that has just been added wait for its import.
     pub(crate) fn begin_import(&mut self, id: TimelineId, import: &Import) {
         self.format_min = self.format_min.max(Some(FORMAT_WITH_IMPORTS));

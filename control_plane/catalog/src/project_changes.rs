@@ -209,6 +209,8 @@ impl Catalog {
 
     /// Opens a deleted project again.
     pub fn recover_project(&mut self, name: &str) -> Result<(), CatalogError> {
+        // The follower uses its slot again.
+        self.set_slots_of_deletion(name, &[]);
         let project = self.deleted_project(name)?.clone();
         self.projects.put(Project { deleted_at: None, ..project });
         self.resume_following(name);

@@ -561,12 +561,18 @@ pub(crate) async fn delete_with(
         }
     }
     if let Some(source) = source {
-        warnings.extend(followed::drop_slot(state, &source).await);
-        if now {
-            deleted = state.catalog.update(|catalog| close(catalog, true, &warnings)).await?.0;
-        } else {
-            let lost = "the source keeps no more WAL for it, so a recovery may not go on following";
-            warnings.push(lost.into());
+        let advice = followed::drop_slot(state, &source).await;
+        let note = |catalog: &mut Catalog| {
+            catalog.set_slots_of_deletion(name, &advice);
+            let warnings = catalog.import_of(name).map(followed::slots_left).unwrap_or_default();
+            // The advice has the time of the first deletion, and its notice may be over.
+            let warnings = Vec::from_iter(BTreeSet::from_iter([warnings, advice.clone()].concat()));
+            Ok((close(catalog, now, &warnings)?.0, warnings))
+        };
+        (deleted, warnings) = state.catalog.update(note).await?;
+        if !now {
+            let lost = "without its slot on the source, a recovery may not go on following";
+            warnings.insert(0, lost.into());
         }
     }
     deleted.warnings.extend(warnings);

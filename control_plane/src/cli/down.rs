@@ -137,8 +137,9 @@ fn refuse_with_other_hosts(cluster: &Cluster) -> anyhow::Result<()> {
             .into()
     };
     bail!(
-        "other hosts {loss}. If the whole cluster is to go, stop all nodes, run 'varve down' here, \
-         and delete their folders and this one"
+        "other hosts {loss}. If the whole cluster is to go, first delete the projects that follow \
+         a source, which drops their slots there. Then stop all nodes, run 'varve down' here, and \
+         delete their folders and this one"
     )
 }
 

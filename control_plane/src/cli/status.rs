@@ -13,11 +13,15 @@ use node::processes::api_client::CallError;
 use types::{Lsn, NodeId};
 use wire::cache::ProcessCache;
 use wire::http::ErrorCode;
+use wire::problems::ProblemCode;
 
 use crate::cli::{Options, Session, as_typed, import_state, print, print_json, print_table};
 
 /// Most lines that each part of the plan takes.
 const PLAN_LINES_MAX: usize = 20;
+/// The status of the cluster lists these apart from its problems.
+const NOTICES: [ProblemCode; 3] =
+    [ProblemCode::LostByFailover, ProblemCode::SlotLeft, ProblemCode::UnloggedEmptied];
 
 /// Prints processes, timelines, caches, the plan and problems.
 pub fn run(options: &Options) -> anyhow::Result<()> {
@@ -26,7 +30,13 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
     let is_refused = |error: &CallError| error.has_code(ErrorCode::Authentication);
     let status: ClusterStatus = match session.wait(session.api.get(&path, &[])) {
         Err(error) if error.downcast_ref().is_some_and(is_refused) => {
-            return of_project(&session, options).map_err(|_| error);
+            // A node of an earlier version does not have that route.
+            let is_told = |own: &anyhow::Error| {
+                let is_gone = |own: &CallError| own.has_code(ErrorCode::ProjectNotFound);
+                own.downcast_ref().is_some_and(|own| is_refused(own) || is_gone(own))
+            };
+            let printed = of_project(&session, options);
+            return printed.map_err(|own| if is_told(&own) { own } else { error });
         }
         status => status?,
     };
@@ -122,20 +132,27 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
         }
     }
 
-    for notice in &status.notices {
-        print(format_args!("\nNote on {}: {}", as_typed(&notice.process), notice.problem.message))?;
-    }
+    print_notices(&status.notices)?;
     status.problems.iter().try_for_each(|problem| print(format_args!("\n! {}", as_typed(problem))))
+}
+
+fn print_notices(notices: &[ClusterProblem]) -> anyhow::Result<()> {
+    notices.iter().try_for_each(|ClusterProblem { process, problem, .. }| {
+        print(format_args!("\nNote on {}: {}", as_typed(process), problem.message))
+    })
 }
 
 /// Prints what a key for the project may see.
 fn of_project(session: &Session, options: &Options) -> anyhow::Result<()> {
     let path = super::path_in(options.project(), "problems")?;
-    let problems: Vec<ClusterProblem> = session.wait(session.api.get(&path, &[]))?;
+    let all: Vec<ClusterProblem> = session.wait(session.api.get(&path, &[]))?;
+    let is_notice = |one: &ClusterProblem| NOTICES.iter().any(|code| one.problem.code == *code);
+    let (notices, problems): (Vec<_>, Vec<_>) = all.into_iter().partition(is_notice);
     if options.json {
-        return print_json(&serde_json::json!({ "problem_details": problems }));
+        return print_json(&serde_json::json!({ "problem_details": problems, "notices": notices }));
     }
     super::endpoint::list(session, options)?;
+    print_notices(&notices)?;
     problems.iter().try_for_each(|ClusterProblem { process, problem, .. }| {
         print(format_args!("\n! {}: {}", as_typed(process), problem.message))
     })

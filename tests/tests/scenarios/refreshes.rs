@@ -111,19 +111,40 @@ fn a_refresh_mends_a_follower_that_has_lost_its_place() {
     assert_eq!(query(&replica, "SELECT current_user"), "mover");
     eventually("all is well", || cluster.json(&["status"])["problems"] == Value::Array(vec![]));
 
-    // That another server lacks the slot does not show that it is gone.
-    source.sql("ALTER ROLE mover PASSWORD 'newer'");
-    let said = cluster.output(&["refresh", &other.admin(), "--dump", "--project=prod"]).stderr;
-    assert!(String::from_utf8_lossy(&said).contains("may still have Varve's slot"));
-    refresh(&cluster, &[]);
-    let notices = cluster.json(&["status"])["notices"].to_string();
-    assert!(notices.contains("slot-left") && notices.contains("pg_drop_replication_slot"));
+    // That the new login finds no slot does not show that it is gone: the same address may lead to
+    // another server by now.
     let advises = |command: &[&str]| {
         String::from_utf8_lossy(&cluster.output(command).stderr).contains("may still have")
     };
+    source.sql("ALTER ROLE mover PASSWORD 'newer'");
+    source.sql("SELECT pg_terminate_backend(pid, 9000) FROM pg_stat_replication");
+    source.sql("SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots");
+    assert!(advises(&["refresh", &source.admin(), "--dump", "--project=prod"]));
+    refresh(&cluster, &[&other.admin(), "--dump"]);
+    let notices = cluster.json(&["status"])["notices"].to_string();
+    assert!(notices.contains("slot-left") && notices.contains("pg_drop_replication_slot"));
+    let api = cluster.api("/v1/projects/prod", &["team", "--project", "prod"]);
+    assert!(api.get("/problems").to_string().contains("slot-left"));
+    assert!(advises(&["promote", "--project", "prod"]));
     assert!(advises(&["project", "delete", "prod"]));
-    cluster.varve(&["project", "recover", "prod"]);
     assert!(advises(&["down", "--delete"]));
+}
+
+#[test]
+fn a_slot_that_a_deletion_cannot_drop_is_named_until_it_is_used_or_dropped() {
+    let source = Source::new("max_slot_wal_keep_size = 1GB");
+    let cluster = source.follow();
+    let delete = || cluster.json(&["project", "delete", "prod"])["warnings"].to_string();
+    let is_named = || cluster.json(&["status"])["notices"].to_string().contains("slot-left");
+    source.stop("fast");
+    assert!(delete().contains("may still have") && is_named());
+    cluster.varve(&["project", "recover", "prod"]);
+    assert!(!is_named());
+
+    delete();
+    source.start();
+    assert!(!delete().contains("may still have") && !is_named());
+    assert_eq!(source.sql(SLOTS), "0");
 }
 
 #[test]

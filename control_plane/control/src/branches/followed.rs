@@ -136,7 +136,7 @@ pub fn is_slot_notice_due(at: Timestamp) -> bool {
     Timestamp::now().duration_since(at) < SignedDuration::from_hours(7 * 24)
 }
 
-/// What to do about the slots that recent refreshes could not drop.
+/// What to do about the slots that recent refreshes or a deletion could not drop.
 pub fn slots_left(import: &Import) -> Vec<String> {
     let recent = import.slots_left.iter().filter(|(_, at)| is_slot_notice_due(**at));
     recent.map(|(advice, _)| advice.clone()).collect()
@@ -193,4 +193,19 @@ pub async fn drop_slot_with(
     // The answer is lost if the control plane dies.
     advice.iter().for_each(|advice| tracing::warn!("{advice}"));
     advice
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_advice_on_a_slot_is_given_for_a_week() {
+        let mut import = Import::new(types::PgTimelineId(1), Vec::new());
+        for (advice, hours) in [("recent", 7 * 24 - 1), ("old", 7 * 24 + 1)] {
+            let at = Timestamp::now() - SignedDuration::from_hours(hours);
+            import.slots_left.insert(advice.into(), at);
+        }
+        assert_eq!(slots_left(&import), ["recent"]);
+    }
 }

@@ -108,12 +108,13 @@ pub async fn promote(
     let is_refreshed = catalog.check_no_operation_on(project).is_err()
         || refresh.is_some_and(Refresh::is_automatic);
     let ended = is_refreshed.then(|| format!("the refreshes of '{project}' have ended"));
+    let notes = followed::slots_left(import).into_iter().chain(ended);
     let Some(source) = &import.source else {
         let end = |catalog: &mut Catalog| Ok(catalog.end_refreshes(project, Timestamp::now())?);
         state.catalog.update(end).await?;
         drop(changing);
         let mut warnings = set_connect_out(state, &main.name, ConnectOut { allowed: true }).await?;
-        warnings.extend(ended);
+        warnings.extend(notes);
         return Ok(Promoted {
             lsn: main.start_lsn,
             was_followed: false,
@@ -136,7 +137,7 @@ pub async fn promote(
     let errors = paused.start_as(state, &main.name).await;
     let mut warnings = Vec::from_iter(errors.into_iter().map(|error| error.message));
     let (Boundary { lsn, prev_record_lsn }, advice) = switched?;
-    warnings.extend(advice.into_iter().chain(ended));
+    warnings.extend(advice.into_iter().chain(notes));
     let checkpoint_lsn = stopped_at.map(|_| prev_record_lsn);
     Ok(Promoted { lsn, was_followed: true, stopped_at, checkpoint_lsn, warnings })
 }

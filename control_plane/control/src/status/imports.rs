@@ -19,10 +19,18 @@ pub fn check_followers(
     findings: &mut Findings,
     notices: &mut Findings,
 ) {
-    for project in catalog.projects.all().filter(|project| project.deleted_at.is_none()) {
+    for project in catalog.projects.all() {
         let Some(import) = &project.import else { continue };
         let Some(main) = catalog.main_of(&project.name) else { continue };
         let process = EndpointKind::Primary.process_id(&main.name);
+
+        let advice = followed::slots_left(import).join("; ");
+        if !advice.is_empty() {
+            notices.add(&process, ProblemCode::SlotLeft, &project.name, advice);
+        }
+        if project.deleted_at.is_some() {
+            continue;
+        }
 
         let is_lost = |branch: &&Branch| branch.short_name().starts_with(LOST_BY_FAILOVER);
         for Branch { name, .. } in catalog.live_branches_of(&project.name).filter(is_lost) {
@@ -31,10 +39,6 @@ pub fn check_followers(
                  it has rows that you need, save them. Then delete that branch"
             );
             notices.add(&process, ProblemCode::LostByFailover, name, message);
-        }
-        let advice = followed::slots_left(import).join("; ");
-        if !advice.is_empty() {
-            notices.add(&process, ProblemCode::SlotLeft, &project.name, advice);
         }
         if main.restored_at.is_some_and(followed::is_slot_notice_due)
             && let Some(source) = &import.source
