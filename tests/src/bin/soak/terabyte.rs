@@ -21,6 +21,8 @@ const MEMORY_MIB_MAX: u64 = 1536;
 /// Rows in one statement, and such statements before and after the moment of the restore.
 const BATCH_ROWS: usize = 1000;
 const BATCHES: usize = 50;
+/// SeaweedFS answers only about a hundred scattered reads a second from large objects.
+const BATCHES_IN_S3: usize = 5;
 
 /// What is loaded, and where.
 #[derive(clap::Args, Debug)]
@@ -42,6 +44,7 @@ type Model = BTreeMap<u64, u64>;
 struct Run {
     cluster: Cluster,
     rows: u64,
+    batches: usize,
     /// The SQL for the value that the row `id` has in its column `pad`.
     pad: &'static str,
     /// The most memory that each process has taken, in MiB.
@@ -65,7 +68,8 @@ pub fn run(gib: u64, options: &Large) {
     } else {
         ("int8send(id) || repeat(' ', 392)::bytea", 10)
     };
-    let mut run = Run { cluster, rows: gib * ROWS_IN_GIB, pad, memory: BTreeMap::new() };
+    let batches = if options.dense { BATCHES_IN_S3 } else { BATCHES };
+    let mut run = Run { cluster, rows: gib * ROWS_IN_GIB, batches, pad, memory: BTreeMap::new() };
     run.load(gib, fillfactor);
 
     let small: f64 = run.sql("main", "SELECT seconds FROM first_row").parse().expect("seconds");
@@ -173,7 +177,7 @@ impl Run {
     }
 
     fn update(&self, branch: &str, model: &mut Model) {
-        for _ in 0..BATCHES {
+        for _ in 0..self.batches {
             let ids = self.sample(model);
             self.sql(branch, &format!("UPDATE big SET n = n + 1 WHERE id = ANY (ARRAY{ids:?})"));
             ids.into_iter().for_each(|id| *model.entry(id).or_default() += 1);
@@ -183,7 +187,7 @@ impl Run {
     /// Compares samples of `branch` with the `model`. Half of them are among the `changed` rows.
     fn compare(&self, branch: &str, model: &Model, changed: &Model) {
         let began = Instant::now();
-        for _ in 0..BATCHES {
+        for _ in 0..self.batches {
             let ids = self.sample(changed);
             let columns = format!("id, n, pad = {}", self.pad);
             let select =
