@@ -43,7 +43,7 @@ pub struct Import {
     /// The objects that a dump has left out because they cannot be made here, in their order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub left_out: Vec<String>,
-    /// What to do about each slot that a refresh or a deletion could not drop, and when that was.
+    /// What to do about each slot that Varve could not drop, and when that was.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub slots_left: BTreeMap<String, Timestamp>,
     /// New branches may connect to other servers, as in the project that this one upgrades.

@@ -282,7 +282,7 @@ impl Catalog {
     }
 
     /// Replaces the advice on slots that the deletion of `project` has left. It has the time of
-    /// that deletion, which tells it from that of refreshes.
+    /// that deletion, which tells it from earlier advice.
     pub fn set_slots_of_deletion(&mut self, project: &str, advice: &[String]) {
         let Some(mut project) = self.projects.get(project).cloned() else { return };
         if let (Some(import), Some(deleted_at)) = (&mut project.import, project.deleted_at) {

@@ -54,10 +54,12 @@ impl Down {
         };
         cluster.check_local()?;
         mistakes::find(&cluster).iter().for_each(|mistake| warn(&mistake.message));
+        let mut advice = Vec::new();
         if self.delete {
             refuse_with_other_hosts(&cluster)?;
             confirm::ask(options, || Ok(Some(loss_by_deletion(&cluster))))?;
-            slots_left(options).into_iter().flatten().for_each(warn);
+            advice = slots_left(options).unwrap_or_default();
+            advice.iter().for_each(warn);
         }
 
         let processes = Processes::new(&cluster.dir);
@@ -75,7 +77,7 @@ impl Down {
         }
 
         if self.delete {
-            drop_slots(&cluster, &processes)?;
+            drop_slots(&cluster, &processes, &advice)?;
             return delete(&cluster, options.json);
         }
         warn_of_losses(&cluster, &processes.list());
@@ -200,13 +202,15 @@ fn slots_left(options: &Options) -> Option<Vec<String>> {
 }
 
 /// Drops the slots that followers have left on their sources, whose names are about to be lost.
-fn drop_slots(cluster: &Cluster, processes: &Processes) -> anyhow::Result<()> {
+/// It does not repeat the advice that was `given`.
+fn drop_slots(cluster: &Cluster, processes: &Processes, given: &[String]) -> anyhow::Result<()> {
     for process in processes.list() {
         let config = process_start::last_configuration(cluster, &process.record.id).ok().flatten();
         let follow = config.and_then(|config| config.get("follow")?.clone().try_into().ok());
         if let Some(Follow { source, slot, has_lasting_slot: true, .. }) = follow {
             let dropping = async { Ok(import::slot::drop_everywhere(&source, &slot).await) };
-            block_on(dropping)?.iter().for_each(warn);
+            let is_new = |advice: &&String| !given.iter().any(|notice| notice.contains(*advice));
+            block_on(dropping)?.iter().filter(is_new).for_each(warn);
         }
     }
     Ok(())

@@ -52,8 +52,8 @@ problem_codes! {
             "[tell Patroni to leave it alone](import.md#patroni)";
         SlotLeft = "slot-left":
             "a server may still have Varve's slot: the earlier primary after a failover behind one \
-             address, or a source that a refresh or a deletion could not reach. This is listed \
-             among the notices for a week",
+             address, or a source that a refresh, a promotion or a deletion could not reach. This \
+             is listed among the notices for a week",
             "drop the slot there, with the statement in the message";
         RefreshFailed = "refresh-failed":
             "a refresh that begins by itself has failed, and the project keeps its previous copy",

@@ -131,7 +131,7 @@ fn a_refresh_mends_a_follower_that_has_lost_its_place() {
 }
 
 #[test]
-fn a_slot_that_a_deletion_cannot_drop_is_named_until_it_is_used_or_dropped() {
+fn a_slot_that_cannot_be_dropped_is_named_until_it_is_used_or_dropped() {
     let source = Source::new("max_slot_wal_keep_size = 1GB");
     let cluster = source.follow();
     let delete = || cluster.json(&["project", "delete", "prod"])["warnings"].to_string();
@@ -145,6 +145,12 @@ fn a_slot_that_a_deletion_cannot_drop_is_named_until_it_is_used_or_dropped() {
     source.start();
     assert!(!delete().contains("may still have") && !is_named());
     assert_eq!(source.sql(SLOTS), "0");
+
+    cluster.varve(&["project", "recover", "prod"]);
+    source.await_answer(SLOTS, "1");
+    source.stop("fast");
+    cluster.varve(&["promote", "--project", "prod", "--force"]);
+    assert!(is_named());
 }
 
 #[test]

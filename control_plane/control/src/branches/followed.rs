@@ -136,7 +136,7 @@ pub fn is_slot_notice_due(at: Timestamp) -> bool {
     Timestamp::now().duration_since(at) < SignedDuration::from_hours(7 * 24)
 }
 
-/// What to do about the slots that recent refreshes or a deletion could not drop.
+/// What to do about the slots that Varve has lately failed to drop.
 pub fn slots_left(import: &Import) -> Vec<String> {
     let recent = import.slots_left.iter().filter(|(_, at)| is_slot_notice_due(**at));
     recent.map(|(advice, _)| advice.clone()).collect()

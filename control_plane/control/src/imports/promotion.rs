@@ -156,6 +156,9 @@ async fn switch(
     let promote = |catalog: &mut Catalog| {
         catalog.promote(&main, end, id, Timestamp::now())?;
         catalog.branches.change(id, |main| main.may_connect_out = true);
+        let left = advice.iter().map(|advice| (advice.clone(), Timestamp::now()));
+        let promoted = catalog.live_branch(&main.name)?.clone();
+        catalog.change_import(&promoted, |import| import.slots_left.extend(left))?;
         Ok(catalog.end_refreshes(main.project(), Timestamp::now())?)
     };
     state.catalog.update(promote).await?;
