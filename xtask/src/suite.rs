@@ -108,7 +108,8 @@ pub fn only(words: &[String]) -> anyhow::Result<()> {
 
 /// Runs the end-to-end tests that [`ci`] leaves out.
 pub fn long(words: &[String]) -> anyhow::Result<()> {
-    const LEFT_OUT: &str = "package(scenarios) - default() - test(/_is_followed_over_tls$/)";
+    const LEFT_OUT: &str =
+        "package(scenarios) - default() - test(/_is_followed_over_tls$/) - test(/_real_pg_cron$/)";
     build()?;
     scratch::with_folder(|scratch| {
         let mut tests = nextest(scratch, "main");

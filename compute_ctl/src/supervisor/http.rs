@@ -206,7 +206,8 @@ async fn look_up_login(
 }
 
 /// For a proxy: whether Postgres has a free connection.
-#[utoipa::path(get, path = "/v1/room", responses((status = 200, body = bool)))]
+#[utoipa::path(get, path = "/v1/room",
+    responses((status = 200, body = bool, content_type = "application/json")))]
 async fn has_room(
     Authenticated(claims): Authenticated,
     State(state): State<AppState>,
@@ -220,7 +221,7 @@ async fn has_room(
     post,
     path = "/v1/pooler/close",
     request_body = PooledSessions,
-    responses((status = 200, body = bool))
+    responses((status = 200, body = bool, content_type = "application/json"))
 )]
 async fn close_pooled(
     Authenticated(claims): Authenticated,
@@ -239,7 +240,7 @@ async fn close_pooled(
 
 /// For a proxy: succeeds if Postgres runs, and no successor is elected within half a second.
 #[utoipa::path(post, path = "/v1/lease", request_body = LeaseRequest,
-    responses((status = 200, body = bool)))]
+    responses((status = 200, body = bool, content_type = "application/json")))]
 async fn renew_lease(
     Authenticated(claims): Authenticated,
     State(state): State<AppState>,

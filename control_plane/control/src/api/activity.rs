@@ -84,7 +84,10 @@ pub async fn get_top(
     post,
     path = "/v1/endpoints/{branch}/top/reset",
     params(("branch" = String, Path), EndpointQuery),
-    responses((status = 200, body = bool), (status = 409, body = ErrorBody))
+    responses(
+        (status = 200, body = bool, content_type = "application/json"),
+        (status = 409, body = ErrorBody)
+    )
 )]
 pub async fn reset_top(
     InBranch(branch, _): InBranch,
