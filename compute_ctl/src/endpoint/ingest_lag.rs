@@ -2,18 +2,20 @@
 //!
 //! While the pageserver lags, starts and new branches wait, and written pages cannot be evicted.
 //! The allowed rate falls smoothly as the lag grows, and never below half of what the pageserver
-//! takes. A pageserver that applies nothing slows nobody down (hazard H-S15).
+//! takes. A pageserver that has stopped slows nobody down (hazard H-S15).
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use tokio::time::Instant;
 use types::Lsn;
+use wire::pageserver::INGEST_PAUSE_MAX;
 
-/// Rates are measured over this period.
+/// Rates are measured over this period, or over this many of the pageserver's pauses.
 const WINDOW: Duration = Duration::from_secs(5);
-/// Ingest has stopped if it has not advanced for this long.
-const PAUSE_MAX: Duration = Duration::from_secs(2);
+const WINDOW_PAUSES: u32 = 4;
+/// The pageserver is away if the last sample is this old.
+const SILENCE_MAX: Duration = Duration::from_secs(2);
 /// A writer that is faster than the pageserver stays this many seconds ahead, but is allowed at
 /// least this many bytes.
 const LAG_SECONDS: u64 = 10;
@@ -32,7 +34,7 @@ pub struct Sample {
     pub ingest_lsn: Lsn,
 }
 
-/// The samples of the last [`WINDOW`].
+/// The samples over which rates are measured. Ingest has advanced between the first two.
 #[derive(Debug, Default)]
 pub struct IngestLag(VecDeque<Sample>);
 
@@ -40,8 +42,25 @@ impl IngestLag {
     /// Adds the newest sample.
     pub fn note(&mut self, sample: Sample) {
         // A pageserver that has restarted applies some WAL again.
-        self.0.retain(|old| sample.at <= old.at + WINDOW && old.ingest_lsn <= sample.ingest_lsn);
+        self.0.retain(|old| old.ingest_lsn <= sample.ingest_lsn);
         self.0.push_back(sample);
+
+        let pause = self.longest_pause();
+        let has_stopped = pause >= INGEST_PAUSE_MAX;
+        let window = if has_stopped { Duration::ZERO } else { WINDOW.max(WINDOW_PAUSES * pause) };
+        self.0.retain(|old| sample.at <= old.at + window);
+        while self.0.get(1).is_some_and(|second| second.ingest_lsn == self.0[0].ingest_lsn) {
+            self.0.pop_front();
+        }
+    }
+
+    /// The longest time for which the pageserver had WAL to apply, and did not advance.
+    fn longest_pause(&mut self) -> Duration {
+        let is_paused = |one: &Sample, next: &Sample| {
+            next.ingest_lsn == one.ingest_lsn && one.ingest_lsn < one.commit_lsn
+        };
+        let pauses = self.0.make_contiguous().chunk_by(is_paused);
+        pauses.map(|pause| pause[pause.len() - 1].at - pause[0].at).max().unwrap_or_default()
     }
 
     /// The bytes of WAL that the pageserver had yet to apply at the last sample.
@@ -73,8 +92,7 @@ impl IngestLag {
     fn ingest_rate(&self, now: Instant) -> Option<u64> {
         let first = self.0.front()?;
         let last = self.0.back()?;
-        let reached = self.0.iter().position(|sample| sample.ingest_lsn == last.ingest_lsn)?;
-        if reached == 0 || now >= self.0[reached].at + PAUSE_MAX {
+        if now >= last.at + SILENCE_MAX {
             return None;
         }
         let millis = (last.at - first.at).as_millis() as u64;
@@ -109,7 +127,7 @@ mod tests {
             }
             (now.commit_lsn.bytes_since(before) / MIB, lag.bytes() / MIB)
         };
-        (0..300).map(&mut second).collect()
+        (0..400).map(&mut second).collect()
     }
 
     #[test]
@@ -120,6 +138,15 @@ mod tests {
             assert!(seconds.windows(2).all(|pair| pair[1].0 * 2 > pair[0].0), "{seconds:?}");
         }
         assert!(simulate(1, |_| 100).iter().all(|second| *second == (100, 0)));
+    }
+
+    #[test]
+    fn a_pageserver_that_waits_for_each_upload_slows_writers_down_to_the_stores_rate() {
+        for period in [3, 8, 20] {
+            let seconds = simulate(1, |second| if second % period == 0 { 20 * period } else { 0 });
+            let is_paced = |(wal, lag): &(u64, u64)| *wal >= 9 && *lag <= 500;
+            assert!(seconds[200..].iter().all(is_paced), "{period}: {seconds:?}");
+        }
     }
 
     #[test]
@@ -136,10 +163,10 @@ mod tests {
     }
 
     #[test]
-    fn an_outage_slows_nobody_down_and_is_made_up_for_at_half_the_rate() {
-        let seconds = simulate(1, |second| if (20..60).contains(&second) { 0 } else { 50 });
-        assert!(seconds[23..60].iter().all(|(wal, _)| *wal == 100), "{seconds:?}");
-        assert!(seconds[65..].iter().all(|(wal, _)| *wal >= 24), "{seconds:?}");
-        assert!(seconds[299].1 < 520, "{seconds:?}");
+    fn an_outage_slows_nobody_down_for_long_and_is_made_up_for_at_half_the_rate() {
+        let seconds = simulate(1, |second| if (20..70).contains(&second) { 0 } else { 50 });
+        assert!(seconds[51..70].iter().all(|(wal, _)| *wal == 100), "{seconds:?}");
+        assert!(seconds[70..].iter().all(|(wal, _)| *wal >= 24), "{seconds:?}");
+        assert!(seconds[399].1 < 520, "{seconds:?}");
     }
 }

@@ -1,6 +1,7 @@
 //! What a pageserver's management API takes and answers. The control plane reads it.
 
 use std::fmt;
+use std::time::Duration;
 
 use consensus::Committed;
 use serde::{Deserialize, Serialize};
@@ -11,6 +12,9 @@ use crate::problems::Problem;
 
 /// The default retention period: seven days.
 pub const HISTORY_SECONDS_DEFAULT: u64 = 7 * 24 * 3600;
+/// A pageserver that applies no WAL for this long has stopped. Shorter pauses are normal: one that
+/// is faster than the object store waits for the upload of each layer.
+pub const INGEST_PAUSE_MAX: Duration = Duration::from_secs(30);
 
 /// `GET /v1/status`: everything that one pageserver holds.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]

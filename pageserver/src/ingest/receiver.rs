@@ -356,9 +356,10 @@ impl WalStream<'_> {
             let Some(message) = message else { return Ok(()) };
             let batch = self.gather(message)?;
             if !batch.pieces.is_empty() {
-                last_wal_at = Instant::now();
                 quiet_after = if batch.has_more { QUIET_AFTER_IF_MORE } else { QUIET_AFTER };
                 self.ingest(batch.pieces).await?;
+                // A wait for the object store is no silence of the safekeeper.
+                last_wal_at = Instant::now();
                 self.context.metrics.wal_bytes.inc_by(batch.wal_bytes as u64);
             }
             let has_all = self.timeline.ingest_lsn() >= self.timeline.commit_lsn();

@@ -11,7 +11,8 @@ use tokio::time::{Instant, sleep, timeout};
 use types::{Lsn, PageserverId, TimelineId};
 use wire::http::{ApiError, ErrorCode};
 use wire::pageserver::{
-    self, Applied, AtLsn, HandOver, History, Imported, LayerMap, SetHistory, Space, TimelineIds,
+    self, Applied, AtLsn, HandOver, History, INGEST_PAUSE_MAX, Imported, LayerMap, SetHistory,
+    Space, TimelineIds,
 };
 use wire::problems::Problem;
 use wire::scrub::Scrub;
@@ -23,8 +24,9 @@ use crate::processes::api_client::{ApiClient, CallError};
 const LOOKUP_STEP: usize = 64;
 /// The longest wait for a pageserver that is catching up.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(120);
-/// One that applies no WAL for this long is not catching up.
-const STALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Meanwhile it is asked for its position at this interval, and has this long for each answer.
+const POSITION_INTERVAL: Duration = Duration::from_millis(100);
+const POSITION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What a pageserver reports.
 pub struct PageserverStatus {
@@ -274,8 +276,9 @@ impl PageserverClient {
     ) -> Result<(), ApiError> {
         let is_busy = error.code == ErrorCode::Storage
             && error.status == reqwest::StatusCode::SERVICE_UNAVAILABLE;
-        let applied =
-            || async { Some(timeout(STALL_TIMEOUT, self.applied_wal(id)).await.ok()?.ok()?.lsn) };
+        let applied = || async {
+            Some(timeout(POSITION_TIMEOUT, self.applied_wal(id)).await.ok()?.ok()?.lsn)
+        };
         if is_busy && advances_to(lsn, applied).await { Ok(()) } else { Err(error) }
     }
 
@@ -293,7 +296,7 @@ async fn advances_to<F: Future<Output = Option<Lsn>>>(goal: Lsn, position: impl 
     let began_at = Instant::now();
     let mut last = None;
     let mut moved_at = began_at;
-    while began_at.elapsed() < CATCH_UP_TIMEOUT && moved_at.elapsed() < STALL_TIMEOUT {
+    while began_at.elapsed() < CATCH_UP_TIMEOUT && moved_at.elapsed() < INGEST_PAUSE_MAX {
         let Some(now) = position().await else { return false };
         if now >= goal {
             return true;
@@ -301,7 +304,7 @@ async fn advances_to<F: Future<Output = Option<Lsn>>>(goal: Lsn, position: impl 
         if last.replace(now) < Some(now) {
             moved_at = Instant::now();
         }
-        sleep(STALL_TIMEOUT / 50).await;
+        sleep(POSITION_INTERVAL).await;
     }
     false
 }
@@ -312,15 +315,16 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_pageserver_is_awaited_only_while_it_catches_up() {
-        for (goal, stalls_at, expected) in [
-            (60, 999, (true, 60)),
-            (60, 20, (false, 25)),
-            (500, 999, (false, 120)),
-            (0, 0, (true, 0)),
+        for (goal, step, stalls_at, expected) in [
+            (60, 1, 999, (true, 60)),
+            (60, 20, 999, (true, 60)),
+            (60, 1, 20, (false, 50)),
+            (500, 1, 999, (false, 120)),
+            (0, 1, 0, (true, 0)),
         ] {
             let began_at = Instant::now();
             let seconds = || began_at.elapsed().as_secs();
-            let position = || async { Some(Lsn(seconds().min(stalls_at))) };
+            let position = || async { Some(Lsn(seconds().min(stalls_at) / step * step)) };
             assert_eq!((advances_to(Lsn(goal), position).await, seconds()), expected);
         }
     }
