@@ -1,11 +1,14 @@
 //! The real planner on the real tree, with layers that consist of nothing but their descriptions.
 
+use std::hint::black_box;
 use std::sync::Arc;
+use std::time::Instant;
 
 use types::{Key, KeyKind};
 
 use super::*;
 use crate::layer_meta::LayerMeta;
+use crate::retention::EVERYTHING;
 
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
@@ -140,6 +143,7 @@ fn grow(name: &str, written_max: f64, files: impl Fn(u64) -> Vec<(Range<u64>, u6
         tree.layers.len()
     );
     println!("{name}: at most {} GiB written between two cuts", largest_backlog / GIB);
+    print_times(name, &tree);
 
     assert!(largest_backlog <= 24 * GIB, "H-S64: the cells fall due together");
     assert!(deepest <= 11 && per_byte(written) <= written_max && largest_merge <= 2 * GIB);
@@ -147,6 +151,27 @@ fn grow(name: &str, written_max: f64, files: impl Fn(u64) -> Vec<(Range<u64>, u6
         (0.999..1.25).contains(&per_byte(tree.bytes())),
         "nothing is lost, and little is there twice"
     );
+}
+
+/// Prints how long the background work takes that looks at all layers of a `tree`.
+fn print_times(name: &str, tree: &Tree) {
+    let time = |what: &str, work: &dyn Fn()| {
+        let began = Instant::now();
+        work();
+        println!("{name}: {what} takes {:.1?}", began.elapsed());
+    };
+    time("an edit", &|| black_box(tree.clone()).sweep());
+    time("sorting all samples", &|| {
+        drop(black_box(sorted_samples(tree, tree.runs_in(&KeyLsn::ALL))))
+    });
+
+    let sizes = Sizes::new(2 * GIB, tree.bytes());
+    let planner = Planner { tree, sent: tree.shared.len(), sizes, unreadable: &[] };
+    let survey = Survey { retention: EVERYTHING.clone(), ended: [].into(), rewritten: [].into() };
+    time("a plan", &|| {
+        black_box((planner.reshape(), planner.for_depth()));
+        black_box((planner.for_garbage(&survey), planner.for_reads(|_| 0)));
+    });
 }
 
 #[test]
