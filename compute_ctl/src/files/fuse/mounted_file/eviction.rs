@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 
-use pagefs::{CHUNK_BYTES, Candidate, ChunkNumber, Comparison, Contents, Unused, Verdict};
+use pagefs::{Candidate, ChunkNumber, Comparison, Contents, Unused, Verdict};
 use rustix::fs::{FallocateFlags, fallocate};
 use types::{BLOCK_SIZE, BlockNumber, Lsn};
 use wire::pages::Versions;
@@ -30,26 +30,21 @@ impl MountedFile {
         let comparison = self.contents().begin_comparison(number);
         let (Some(comparison), Some(origin)) = (comparison, self.origin) else { return Ok(()) };
 
-        let start = u64::from(number) * CHUNK_BYTES;
-        let file = self.clone();
-        let written = blocking(move || {
-            let mut bytes = vec![0; CHUNK_BYTES as usize];
-            file.read_local(start, &mut bytes)?;
-            Ok(bytes)
-        })
-        .await?;
-        let index_of = move |block: BlockNumber| block as usize - start as usize / BLOCK_SIZE;
+        let (file, blocks) = (self.clone(), comparison.blocks.clone());
+        let written = blocking(move || Ok(file.read_blocks(&blocks)?)).await?;
 
         let mut verdicts = Vec::new();
         let mut logged = Vec::new();
+        let mut indexes = Vec::new();
         let mut lsn = self.contents().evicted_lsn();
         let read_lsn = self.store.read_lsn();
-        for block in comparison.blocks.iter().copied() {
-            let page = &written.as_chunks().0[index_of(block)];
+        for (index, block) in comparison.blocks.iter().copied().enumerate() {
+            let page = &written.as_chunks().0[index];
             match Candidate::of(page, read_lsn, comparison.was_truncated) {
                 Candidate::Zeros => verdicts.push((block, Verdict::Zeros)),
                 Candidate::Logged(page_lsn) => {
                     logged.push(block);
+                    indexes.push(index);
                     lsn = lsn.max(page_lsn);
                 }
                 Candidate::Stays => {}
@@ -70,16 +65,28 @@ impl MountedFile {
         };
 
         blocking(move || {
-            let pages = logged.into_iter().zip(stored.changed_at).zip(stored.pages.as_chunks().0);
+            let pages = indexes.into_iter().zip(stored.changed_at).zip(stored.pages.as_chunks().0);
             // A block without a version is not a page of zeros: its WAL is still to come.
-            for ((block, _), page) in pages.filter(|((_, version), _)| version.is_some()) {
-                let verdict =
-                    Verdict::of(&written.as_chunks().0[index_of(block)], page, stored.lsn);
-                verdicts.extend(verdict.map(|verdict| (block, verdict)));
+            for ((index, _), page) in pages.filter(|((_, version), _)| version.is_some()) {
+                let verdict = Verdict::of(&written.as_chunks().0[index], page, stored.lsn);
+                verdicts.extend(verdict.map(|verdict| (comparison.blocks[index], verdict)));
             }
             self.end_comparison(&comparison, verdicts, stored.lsn)
         })
         .await
+    }
+
+    /// Reads ascending `blocks`, and not the holes between them: the kernel would fill its cache
+    /// with their zeros.
+    fn read_blocks(&self, blocks: &[BlockNumber]) -> io::Result<Vec<u8>> {
+        let mut pages = vec![0; blocks.len() * BLOCK_SIZE];
+        let mut done = 0;
+        for run in blocks.chunk_by(|block, next| block + 1 == *next) {
+            let len = run.len() * BLOCK_SIZE;
+            self.read_local(u64::from(run[0]) * BLOCK_SIZE as u64, &mut pages[done..][..len])?;
+            done += len;
+        }
+        Ok(pages)
     }
 
     fn end_comparison(
