@@ -253,7 +253,9 @@ impl WriteBuffer {
         let room = pending.versions.len() + pending.versions.len() / 8;
         let mut versions = std::mem::replace(&mut pending.versions, Vec::with_capacity(room));
         versions.push((RESUME_POINT, end, Value::Whole(resume_point.encode())));
-        if let Err(error) = self.runtime.block_on(self.timeline.store.put(end, versions)) {
+        if let Err(error) =
+            self.timeline.block_on(&self.runtime, self.timeline.store.put(end, versions))
+        {
             pending.failure = Some(error.clone());
             return Err(error);
         }
@@ -293,8 +295,8 @@ impl WriteBuffer {
                 }
 
                 let versions = self.copied_pages(copy, blocks, start, end)?;
-                self.runtime
-                    .block_on(timeline.store.put_ahead(end, versions))
+                self.timeline
+                    .block_on(&self.runtime, timeline.store.put_ahead(end, versions))
                     .map_err(Failure::Storage)?;
                 timeline.set_copy_progress(Some(CopyProgress {
                     record_end: end,
@@ -319,7 +321,7 @@ impl WriteBuffer {
         let wanted: Vec<(FileTag, BlockNumber)> =
             blocks.clone().map(|block| (copy.from, block)).collect();
         let reading = self.timeline.pages(&wanted, self.timeline.ingest_lsn(), None);
-        let pages = self.runtime.block_on(reading).map_err(temporary)?;
+        let pages = self.timeline.block_on(&self.runtime, reading).map_err(temporary)?;
 
         let mut versions = Vec::with_capacity(pages.len());
         for (block, page) in blocks.zip(pages) {
@@ -348,8 +350,10 @@ impl View for WriteBuffer {
         }
 
         let at = self.timeline.ingest_lsn();
-        let mut sizes =
-            self.runtime.block_on(self.timeline.sizes(&[file], at)).map_err(view_error)?;
+        let mut sizes = self
+            .timeline
+            .block_on(&self.runtime, self.timeline.sizes(&[file], at))
+            .map_err(view_error)?;
         let size = sizes.pop().flatten();
         self.pending.borrow_mut().sizes.insert(file, size.clone());
         Ok(size)
@@ -357,8 +361,8 @@ impl View for WriteBuffer {
 
     fn scan(&self, from: Key, to: Key) -> Result<Vec<(Key, Bytes)>, ViewError> {
         self.put().map_err(view_error)?;
-        self.runtime
-            .block_on(self.timeline.scan(from, to, self.timeline.ingest_lsn()))
+        self.timeline
+            .block_on(&self.runtime, self.timeline.scan(from, to, self.timeline.ingest_lsn()))
             .map_err(view_error)
     }
 }

@@ -151,8 +151,9 @@ impl Replay {
         let offset = (lsn.0 - segment.start().0) as usize;
         let deadline = Instant::now() + ARCHIVE_TIMEOUT;
         while Instant::now() < deadline {
-            ensure!(!self.timeline.closing.is_cancelled(), "the timeline is being closed");
-            match self.runtime.block_on(self.context.archive.read_past(segment, offset)) {
+            let reading = self.context.archive.read_past(segment, offset);
+            let read = self.runtime.block_on(self.timeline.closing.run_until_cancelled(reading));
+            match read.context("the timeline is being closed")? {
                 Ok(wal) if offset < wal.len() => return Ok(wal.slice(offset..)),
                 Err(error) if !error.is_not_found() => return Err(error.into()),
                 _ => std::thread::sleep(POLL_INTERVAL),
@@ -194,7 +195,8 @@ impl Replay {
             let key = Key::page(copy.to, block);
             if self.loss.contains(&key, end) {
                 let wanted = [(copy.from, block)];
-                let reading = self.runtime.block_on(self.timeline.pages(&wanted, at, None));
+                let reading =
+                    self.timeline.block_on(&self.runtime, self.timeline.pages(&wanted, at, None));
                 let page = reading.and_then(|mut pages| pages.remove(0)).with_context(|| {
                     format!("it has a copy of {}, which cannot be read as of {at}", copy.from)
                 })?;
@@ -220,7 +222,8 @@ impl View for Replay {
     fn size(&self, file: FileTag) -> Result<Option<FileSize>, ViewError> {
         let key = Key::size(file);
         if !self.small_values.borrow().contains_key(&key) {
-            let stored = self.runtime.block_on(self.timeline.newest_value(key, self.from));
+            let stored =
+                self.timeline.block_on(&self.runtime, self.timeline.newest_value(key, self.from));
             let stored = stored.map_err(|error| ViewError(error.to_message()))?;
             self.small_values.borrow_mut().extend(stored.map(|(_, value)| (key, value)));
         }
@@ -231,7 +234,7 @@ impl View for Replay {
     }
 
     fn scan(&self, from: Key, to: Key) -> Result<Vec<(Key, Bytes)>, ViewError> {
-        let stored = self.runtime.block_on(self.timeline.scan(from, to, self.from));
+        let stored = self.timeline.block_on(&self.runtime, self.timeline.scan(from, to, self.from));
         let mut all = BTreeMap::from_iter(stored.map_err(|error| ViewError(error.to_message()))?);
         let changed = self.small_values.borrow();
         all.extend(changed.range(from..to).map(|(key, value)| (*key, value.clone())));

@@ -19,6 +19,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use layers::StorageError;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
@@ -438,6 +439,18 @@ impl Timeline {
         let Some(lsn) = lsn else { return Ok(self.ingest_lsn()) };
         self.wait_for(lsn).await?;
         Ok(lsn)
+    }
+
+    /// Runs `work` for a thread outside the `runtime`, unless the timeline is closed first. A wait
+    /// for the object store must not outlast the runtime, whose timers would then panic.
+    pub fn block_on<T, E: From<StorageError>>(
+        &self,
+        runtime: &tokio::runtime::Handle,
+        work: impl Future<Output = Result<T, E>>,
+    ) -> Result<T, E> {
+        let closed = || StorageError::Unavailable("the timeline is being closed".into());
+        let outcome = runtime.block_on(self.closing.run_until_cancelled(work));
+        outcome.unwrap_or_else(|| Err(closed().into()))
     }
 
     /// See [`Attributes::first_lsn`].
