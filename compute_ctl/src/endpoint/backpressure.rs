@@ -175,7 +175,8 @@ impl Backpressure {
         (has_held && state.ingest.write_rate(now).is_some()).then(|| {
             let message = format!(
                 "writes are slowed down: Postgres writes WAL faster than the pageserver applies \
-                 it, and is {} MiB ahead. Give the pageserver more CPU, or wait",
+                 it, and is {} MiB ahead. Wait, or give the pageserver more CPU or a faster object \
+                 store",
                 state.ingest.bytes() >> 20
             );
             Problem::new(ProblemCode::IngestBehind, "", message)

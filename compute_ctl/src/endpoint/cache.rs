@@ -1,7 +1,7 @@
 //! How much of the local disk a compute's pages take, and how much they may. The mount keeps
 //! count, the node sets the share, and `files::fuse::evictor` makes the two agree.
 
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use pagefs::{Millis, Survey};
@@ -38,6 +38,8 @@ pub struct Cache {
     evicted: AtomicU64,
     marked: AtomicU64,
     spilled: AtomicU64,
+    /// What the node has last said about the object store.
+    pub is_store_away: AtomicBool,
     /// Wakes the evictor.
     pub needs_room: Notify,
     /// The share with which it began: the node's whole budget.
@@ -78,6 +80,7 @@ impl Cache {
             evicted: AtomicU64::new(0),
             marked: AtomicU64::new(0),
             spilled: AtomicU64::new(0),
+            is_store_away: AtomicBool::new(false),
             needs_room: Notify::new(),
             first_share: share,
             rounds: AtomicU64::new(0),

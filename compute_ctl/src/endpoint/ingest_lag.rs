@@ -2,9 +2,8 @@
 //!
 //! While the pageserver lags, starts and new branches wait, and written pages cannot be evicted.
 //! The allowed rate falls smoothly as the lag grows, and never below half of what the pageserver
-//! takes. A pageserver that has stopped slows nobody down (hazard H-S15).
+//! takes. Without samples, as during an outage, nobody is slowed down (hazard H-S15).
 
-use std::collections::VecDeque;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -14,7 +13,7 @@ use wire::pageserver::INGEST_PAUSE_MAX;
 /// Rates are measured over this period, or over this many of the pageserver's pauses.
 const WINDOW: Duration = Duration::from_secs(5);
 const WINDOW_PAUSES: u32 = 4;
-/// The pageserver is away if the last sample is this old.
+/// The pageserver or the object store is away if the last sample is this old.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
 /// A writer that is faster than the pageserver stays this many seconds ahead, but is allowed at
 /// least this many bytes.
@@ -34,38 +33,41 @@ pub struct Sample {
     pub ingest_lsn: Lsn,
 }
 
-/// The samples over which rates are measured. Ingest has advanced between the first two.
+/// The samples over which rates are measured.
 #[derive(Debug, Default)]
-pub struct IngestLag(VecDeque<Sample>);
+pub struct IngestLag(Vec<Sample>);
 
 impl IngestLag {
     /// Adds the newest sample.
     pub fn note(&mut self, sample: Sample) {
         // A pageserver that has restarted applies some WAL again.
-        self.0.retain(|old| old.ingest_lsn <= sample.ingest_lsn);
-        self.0.push_back(sample);
-
-        let pause = self.longest_pause();
-        let has_stopped = pause >= INGEST_PAUSE_MAX;
-        let window = if has_stopped { Duration::ZERO } else { WINDOW.max(WINDOW_PAUSES * pause) };
-        self.0.retain(|old| sample.at <= old.at + window);
-        while self.0.get(1).is_some_and(|second| second.ingest_lsn == self.0[0].ingest_lsn) {
-            self.0.pop_front();
+        let continues =
+            |last: &Sample| last.ingest_lsn <= sample.ingest_lsn && sample.at <= last.at + WINDOW;
+        if !self.0.last().is_some_and(continues) {
+            self.0.clear();
         }
+        self.0.push(sample);
+
+        let pause = self.pauses().max().unwrap_or_default();
+        let window = WINDOW.max(WINDOW_PAUSES * pause.min(INGEST_PAUSE_MAX));
+        self.0.retain(|old| sample.at <= old.at + window);
+        // A rate that begins with a pause would be too low.
+        let advance = self.0.windows(2).position(|pair| pair[0].ingest_lsn < pair[1].ingest_lsn);
+        self.0.drain(..advance.unwrap_or(0));
     }
 
-    /// The longest time for which the pageserver had WAL to apply, and did not advance.
-    fn longest_pause(&mut self) -> Duration {
+    /// The times for which the pageserver had WAL to apply, and did not advance. The last of them
+    /// still lasts, and may be zero.
+    fn pauses(&self) -> impl DoubleEndedIterator<Item = Duration> {
         let is_paused = |one: &Sample, next: &Sample| {
             next.ingest_lsn == one.ingest_lsn && one.ingest_lsn < one.commit_lsn
         };
-        let pauses = self.0.make_contiguous().chunk_by(is_paused);
-        pauses.map(|pause| pause[pause.len() - 1].at - pause[0].at).max().unwrap_or_default()
+        self.0.chunk_by(is_paused).map(|pause| pause[pause.len() - 1].at - pause[0].at)
     }
 
     /// The bytes of WAL that the pageserver had yet to apply at the last sample.
     pub fn bytes(&self) -> u64 {
-        self.0.back().map_or(0, |last| last.commit_lsn.bytes_since(last.ingest_lsn))
+        self.0.last().map_or(0, |last| last.commit_lsn.bytes_since(last.ingest_lsn))
     }
 
     /// The bytes of pages that may be written in a second; `None` if there is no limit.
@@ -74,8 +76,8 @@ impl IngestLag {
     pub fn write_rate(&self, now: Instant) -> Option<u64> {
         let rate = self.ingest_rate(now)?;
         let allowed = LAG_MIN.max(LAG_SECONDS * rate);
-        let first = self.0.front()?;
-        let last = self.0.back()?;
+        let first = self.0.first()?;
+        let last = self.0.last()?;
         let wal = last.commit_lsn.bytes_since(first.commit_lsn);
         if self.bytes() < allowed / 2 || wal == 0 {
             return None;
@@ -88,14 +90,21 @@ impl IngestLag {
         Some((rate as f64 * share * pages_for_wal) as u64)
     }
 
-    /// The bytes of WAL that the pageserver applies in a second; `None` if it has stopped.
+    /// The bytes of WAL that the pageserver applies in a second; `None` if that is not known.
     fn ingest_rate(&self, now: Instant) -> Option<u64> {
-        let first = self.0.front()?;
-        let last = self.0.back()?;
+        let first = self.0.first()?;
+        let last = self.0.last()?;
         if now >= last.at + SILENCE_MAX {
             return None;
         }
-        let millis = (last.at - first.at).as_millis() as u64;
+        let mut pauses = self.pauses();
+        let present = pauses.next_back()?;
+        if present >= INGEST_PAUSE_MAX {
+            return Some(0);
+        }
+        // A pause that is longer than the earlier ones may be an outage, and says nothing yet.
+        let unusual = present.saturating_sub(pauses.max().unwrap_or_default());
+        let millis = (last.at - first.at - unusual).as_millis() as u64;
         (last.ingest_lsn.bytes_since(first.ingest_lsn) * 1000).checked_div(millis)
     }
 }
@@ -105,9 +114,11 @@ mod tests {
     use super::*;
 
     const MIB: u64 = 1 << 20;
+    const AWAY: u64 = u64::MAX;
 
     /// A writer could make 100 MiB of WAL a second, with `pages` times as many bytes of pages. The
-    /// pageserver takes `speed(second)` MiB. Returns each second's MiB of WAL and of lag.
+    /// pageserver takes `speed(second)` MiB, or is [`AWAY`]. Returns each second's MiB of WAL and
+    /// of lag.
     fn simulate(pages: u64, speed: impl Fn(u64) -> u64) -> Vec<(u64, u64)> {
         let mut lag = IngestLag::default();
         let start = Lsn(1 << 30);
@@ -117,10 +128,13 @@ mod tests {
             let before = now.commit_lsn;
             for _ in 0..2 {
                 let allowed = lag.write_rate(now.at).map_or(u64::MAX, |rate| rate / pages);
-                let wal = allowed.min(100 * MIB) / 2;
+                let wal = allowed.clamp(MIB, 100 * MIB) / 2;
                 now.at += Duration::from_millis(500);
                 now.written += wal * pages;
                 now.commit_lsn.0 += wal;
+                if speed(number) == AWAY {
+                    continue;
+                }
                 now.ingest_lsn =
                     now.commit_lsn.min(Lsn(now.ingest_lsn.0 + speed(number) * MIB / 2));
                 lag.note(now);
@@ -163,10 +177,17 @@ mod tests {
     }
 
     #[test]
-    fn an_outage_slows_nobody_down_for_long_and_is_made_up_for_at_half_the_rate() {
-        let seconds = simulate(1, |second| if (20..70).contains(&second) { 0 } else { 50 });
-        assert!(seconds[51..70].iter().all(|(wal, _)| *wal == 100), "{seconds:?}");
-        assert!(seconds[70..].iter().all(|(wal, _)| *wal >= 24), "{seconds:?}");
+    fn a_long_wait_for_a_store_that_works_leaves_writers_only_the_lowest_rate() {
+        let seconds = simulate(1, |second| if (20..200).contains(&second) { 0 } else { 50 });
+        assert!(seconds[51..200].iter().all(|(wal, _)| *wal <= 8), "{seconds:?}");
+        assert!(seconds[300..].iter().all(|(wal, _)| *wal >= 24), "{seconds:?}");
+    }
+
+    #[test]
+    fn an_outage_slows_nobody_down_and_is_made_up_for_at_half_the_rate() {
+        let seconds = simulate(1, |second| if (20..70).contains(&second) { AWAY } else { 50 });
+        assert!(seconds[23..70].iter().all(|(wal, _)| *wal == 100), "{seconds:?}");
+        assert!(seconds.iter().all(|(wal, _)| *wal >= 24), "{seconds:?}");
         assert!(seconds[399].1 < 520, "{seconds:?}");
     }
 }

@@ -312,6 +312,11 @@ async fn put_cache(
     Json(share): Json<CacheShare>,
 ) -> Json<CacheStatus> {
     state.board.cache.set_share(share.bytes);
+    state
+        .board
+        .cache
+        .is_store_away
+        .store(share.is_store_away, std::sync::atomic::Ordering::Relaxed);
     Json(state.board.cache.status_with_ages())
 }
 

@@ -230,7 +230,8 @@ problem_codes! {
     "Pageserver" {
         IngestBehind = "ingest-behind":
             "the pageserver has not applied all committed WAL; starting endpoints wait",
-            "start missing safekeepers; give the pageserver more CPU, or wait";
+            "start missing safekeepers; give the pageserver more CPU or a faster object store, or \
+             wait";
         IngestWaiting = "ingest-waiting":
             "the pageserver has not applied all committed WAL; starting endpoints wait",
             "start missing safekeepers; give the pageserver more CPU, or wait";

@@ -281,10 +281,11 @@ impl Monitor {
                     )
                 },
             );
-            let lag_mib = commit_lsn.bytes_since(ingest_lsn.min(commit_lsn)) >> 20;
+            // While ingest waits, the pageserver does not learn of further commits.
+            let lag_mib = commit_lsn.bytes_since(ingest_lsn.min(commit_lsn)).div_ceil(1 << 20);
             let message = format!(
-                "the pageserver is {lag_mib} MiB of WAL behind, and computes start only once it \
-                 has caught up. {why}"
+                "the pageserver is at least {lag_mib} MiB of WAL behind, and computes start only \
+                 once it has caught up. {why}"
             );
             found.push(Symptom::new(ProblemCode::IngestBehind, Duration::ZERO, message));
         }

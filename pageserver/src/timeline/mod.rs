@@ -473,11 +473,12 @@ impl Timeline {
         let why = self
             .receiver_status()
             .trouble
-            .or(copying.map(Message::from))
+            .or_else(|| copying.or_else(|| self.store.stats().slowed).map(Message::from))
             .map_or(String::new(), |why| format!(" ({why})"));
 
         ReadError::busy(format!(
-            "WAL up to {lsn} has not arrived yet: {} is the end{why}",
+            "the pageserver has applied the WAL only up to {}, and not yet up to {lsn}{why}. Try \
+             again when 'varve status' shows that it has caught up",
             self.ingest_lsn()
         ))
     }

@@ -338,6 +338,46 @@ fn a_bulk_load_waits_for_a_slow_pageserver_and_that_is_named() {
     slow_down_a_bulk_load(&["pageserver"], "ingest-behind");
 }
 
+#[test]
+fn a_slow_store_slows_a_bulk_load_for_as_long_as_the_pageserver_waits() {
+    let store = FarStore::start("127.0.0.1", Distance::default());
+    let cluster = store.start_cluster(&[]);
+    cluster.expect_errors(harness::AFTER_FAULTS);
+    cluster.limit_caches(256);
+    // The room for layers that are not uploaded follows the budget from the next start on.
+    cluster.varve(&["down"]);
+    cluster.varve(&["up"]);
+    let url = cluster.url("main");
+    cluster.sql("main", "CREATE TABLE t (pad bytea); ALTER TABLE t ALTER pad SET STORAGE PLAIN");
+    store.set_distance(Distance { rate: Some(150e3), ..Distance::default() });
+
+    let load = "INSERT INTO t SELECT (SELECT string_agg(sha512(int8send(id * 128 + k)), '') \
+                FROM generate_series(1, 124) k) FROM generate_series(1::bigint, 500000) id";
+    let wal_mib = || {
+        let mib = cluster.sql("main", "SELECT (pg_current_wal_insert_lsn() - '0/0')::int8 >> 20");
+        mib.parse::<u64>().expect("a number")
+    };
+    let (written, problems) = std::thread::scope(|scope| {
+        scope.spawn(|| query(&url, load));
+        // This is reported once ingest has waited for half a minute.
+        eventually("the wait is named", || {
+            cluster.problems().contains("wait for the object store")
+        });
+        std::thread::sleep(Duration::from_secs(5));
+        let before = wal_mib();
+        std::thread::sleep(Duration::from_secs(10));
+        let seen = (wal_mib() - before, cluster.problems());
+        let cancel = "SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE query ~ '^INSERT'";
+        query(&url, cancel);
+        seen
+    });
+    assert!(written < 160 && problems.contains("writes are slowed"), "{written} MiB: {problems}");
+
+    // The harness finds a panic in the log of a pageserver that is stopped while it waits.
+    cluster.varve(&["down", "pageserver"]);
+    store.set_distance(Distance::default());
+}
+
 /// Lets these processes run a twentieth of the time, until the endpoint reports the `problem`.
 fn slow_down_a_bulk_load(ids: &[&str], problem: &str) {
     let cluster = Cluster::start(&[]);

@@ -119,7 +119,13 @@ impl Evictor {
 
     /// Evicts, and watches how far the pageserver is behind, until the future is dropped.
     pub async fn run(self: Arc<Self>) {
-        let ingest_lsn = || async { self.store.await_ingest(Lsn::INVALID).await.ok() };
+        // A lag that comes from an outage slows nobody down (hazard H-S15).
+        let ingest_lsn = || async {
+            if self.store.cache.is_store_away.load(Relaxed) {
+                return None;
+            }
+            self.store.await_ingest(Lsn::INVALID).await.ok()
+        };
         let spilling = OptionFuture::from(self.spiller.as_ref().map(Spiller::run));
         tokio::join!(self.keep_evicting(), self.backpressure.follow_ingest(ingest_lsn), spilling);
     }

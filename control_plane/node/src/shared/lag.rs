@@ -40,11 +40,11 @@ impl Follower {
         }
     }
 
-    /// How long the position may make no progress while it is behind. Ingest takes milliseconds;
-    /// the archive may have to wait until another safekeeper takes over from a dead one.
+    /// How long the position may make no progress while it is behind. The archive may have to wait
+    /// until another safekeeper takes over from a dead one.
     fn timeout(self) -> Duration {
         match self {
-            Follower::Ingest => Duration::from_secs(20),
+            Follower::Ingest => wire::pageserver::INGEST_PAUSE_MAX,
             Follower::Archive => Duration::from_secs(120),
             Follower::Upload => Duration::from_secs(300),
         }
@@ -112,9 +112,9 @@ mod tests {
 
         assert_eq!(see(Follower::Ingest, 100, 200, 0), None);
         assert_eq!(see(Follower::Ingest, 150, 900, 19), None, "it moves");
-        assert_eq!(see(Follower::Ingest, 150, 900, 38), None);
-        assert_eq!(see(Follower::Ingest, 150, 950, 39), Some(20));
-        assert_eq!(see(Follower::Ingest, 950, 950, 40), None);
+        assert_eq!(see(Follower::Ingest, 150, 900, 48), None);
+        assert_eq!(see(Follower::Ingest, 150, 950, 49), Some(30));
+        assert_eq!(see(Follower::Ingest, 950, 950, 50), None);
         assert_eq!(see(Follower::Ingest, 950, 950, 9000), None, "there is nothing to do");
         assert_eq!(see(Follower::Ingest, 950, 951, 9001), None, "the pause was none of its fault");
 

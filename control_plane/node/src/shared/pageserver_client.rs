@@ -24,9 +24,8 @@ use crate::processes::api_client::{ApiClient, CallError};
 const LOOKUP_STEP: usize = 64;
 /// The longest wait for a pageserver that is catching up.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(120);
-/// Meanwhile it is asked for its position at this interval, and has this long for each answer.
-const POSITION_INTERVAL: Duration = Duration::from_millis(100);
-const POSITION_TIMEOUT: Duration = Duration::from_secs(5);
+/// One that does not answer for this long, or is in trouble and applies no WAL, is not catching up.
+const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What a pageserver reports.
 pub struct PageserverStatus {
@@ -276,8 +275,12 @@ impl PageserverClient {
     ) -> Result<(), ApiError> {
         let is_busy = error.code == ErrorCode::Storage
             && error.status == reqwest::StatusCode::SERVICE_UNAVAILABLE;
+        let path = format!("/v1/timelines/{id}");
         let applied = || async {
-            Some(timeout(POSITION_TIMEOUT, self.applied_wal(id)).await.ok()?.ok()?.lsn)
+            let status: pageserver::TimelineStatus =
+                timeout(STALL_TIMEOUT, self.api.get(&path, &[])).await.ok()?.ok()?;
+            let pause = if status.trouble.is_some() { STALL_TIMEOUT } else { INGEST_PAUSE_MAX };
+            Some((status.positions.map_or(Lsn::INVALID, |positions| positions.ingest_lsn), pause))
         };
         if is_busy && advances_to(lsn, applied).await { Ok(()) } else { Err(error) }
     }
@@ -291,20 +294,25 @@ impl PageserverClient {
     }
 }
 
-/// Whether `position` reaches `goal` without standing still.
-async fn advances_to<F: Future<Output = Option<Lsn>>>(goal: Lsn, position: impl Fn() -> F) -> bool {
+/// Whether `position` reaches `goal`. It also says for how long it may stand still.
+async fn advances_to<F: Future<Output = Option<(Lsn, Duration)>>>(
+    goal: Lsn,
+    position: impl Fn() -> F,
+) -> bool {
     let began_at = Instant::now();
     let mut last = None;
     let mut moved_at = began_at;
-    while began_at.elapsed() < CATCH_UP_TIMEOUT && moved_at.elapsed() < INGEST_PAUSE_MAX {
-        let Some(now) = position().await else { return false };
+    while began_at.elapsed() < CATCH_UP_TIMEOUT {
+        let Some((now, pause_max)) = position().await else { return false };
         if now >= goal {
             return true;
         }
         if last.replace(now) < Some(now) {
             moved_at = Instant::now();
+        } else if moved_at.elapsed() >= pause_max {
+            return false;
         }
-        sleep(POSITION_INTERVAL).await;
+        sleep(STALL_TIMEOUT / 50).await;
     }
     false
 }
@@ -324,7 +332,8 @@ mod tests {
         ] {
             let began_at = Instant::now();
             let seconds = || began_at.elapsed().as_secs();
-            let position = || async { Some(Lsn(seconds().min(stalls_at) / step * step)) };
+            let position =
+                || async { Some((Lsn(seconds().min(stalls_at) / step * step), INGEST_PAUSE_MAX)) };
             assert_eq!((advances_to(Lsn(goal), position).await, seconds()), expected);
         }
     }

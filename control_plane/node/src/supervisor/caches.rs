@@ -118,10 +118,11 @@ async fn round(
     })
     .await?;
 
+    let is_store_away = state.node.view().has_lost_store;
     let asked = shares.into_iter().map(async |(bytes, record)| {
         let api = ApiClient::new(&record.listen_http, &state.cluster, INTERVAL);
         // A process that is starting, or of an earlier version, has no answer.
-        Some((record.id, api.put("/v1/cache", &CacheShare { bytes }).await.ok()?))
+        Some((record.id, api.put("/v1/cache", &CacheShare { bytes, is_store_away }).await.ok()?))
     });
     caches.running.extend(join_all(asked).await.into_iter().flatten());
     Ok(caches)

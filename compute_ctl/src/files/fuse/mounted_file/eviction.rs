@@ -30,7 +30,8 @@ impl MountedFile {
         let comparison = self.contents().begin_comparison(number);
         let (Some(comparison), Some(origin)) = (comparison, self.origin) else { return Ok(()) };
 
-        let (file, blocks) = (self.clone(), comparison.blocks.clone());
+        let file = self.clone();
+        let blocks = comparison.blocks.clone();
         let written = blocking(move || Ok(file.read_blocks(&blocks)?)).await?;
 
         let mut verdicts = Vec::new();
