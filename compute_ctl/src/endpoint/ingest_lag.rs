@@ -105,7 +105,8 @@ impl IngestLag {
         // A pause that is longer than the earlier ones may be an outage, and says nothing yet.
         let unusual = present.saturating_sub(pauses.max().unwrap_or_default());
         let millis = (last.at - first.at - unusual).as_millis() as u64;
-        (last.ingest_lsn.bytes_since(first.ingest_lsn) * 1000).checked_div(millis)
+        let rate = (last.ingest_lsn.bytes_since(first.ingest_lsn) * 1000).checked_div(millis);
+        rate.filter(|rate| *rate > 0)
     }
 }
 

@@ -65,6 +65,14 @@ impl FromRef<AppState> for Verifier {
     }
 }
 
+/// Query of `put_cache`.
+#[derive(Deserialize, IntoParams)]
+struct CacheQuery {
+    /// The node cannot reach the object store. Writers then do not wait for the pageserver.
+    #[serde(default)]
+    is_store_away: bool,
+}
+
 /// Query of `get_status`.
 #[derive(Deserialize, IntoParams)]
 struct StatusQuery {
@@ -304,11 +312,12 @@ async fn warm(
 
 /// Sets the share of the local disk that this compute's pages may take. Its node does so each
 /// second.
-#[utoipa::path(put, path = "/v1/cache", request_body = CacheShare,
+#[utoipa::path(put, path = "/v1/cache", params(CacheQuery), request_body = CacheShare,
     responses((status = 200, body = CacheStatus), (status = 401, body = ErrorBody)))]
 async fn put_cache(
     _: Admin,
     State(state): State<AppState>,
+    Query(query): Query<CacheQuery>,
     Json(share): Json<CacheShare>,
 ) -> Json<CacheStatus> {
     state.board.cache.set_share(share.bytes);
@@ -316,7 +325,7 @@ async fn put_cache(
         .board
         .cache
         .is_store_away
-        .store(share.is_store_away, std::sync::atomic::Ordering::Relaxed);
+        .store(query.is_store_away, std::sync::atomic::Ordering::Relaxed);
     Json(state.board.cache.status_with_ages())
 }
 

@@ -17,9 +17,6 @@ use utoipa::ToSchema;
 pub struct CacheShare {
     /// The most that the cache may take.
     pub bytes: u64,
-    /// The node cannot reach the object store. Writers then do not wait for the pageserver.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_store_away: bool,
 }
 
 /// Body of a pageserver's `PUT /v1/peers`.

@@ -105,6 +105,9 @@ pub struct TimelineStatus {
     /// What is wrong, if something is.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trouble: Option<String>,
+    /// Why the last upload of a layer has failed, if it has.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub upload_trouble: Option<String>,
     /// Which pages cannot be read because an extension writes its own kind of WAL.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unreadable: Option<String>,

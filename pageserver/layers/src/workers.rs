@@ -44,6 +44,13 @@ enum Work {
     MergeUnsent,
 }
 
+impl Timeline {
+    /// Why the last upload of a layer has failed, if it has.
+    pub fn upload_trouble(&self) -> Option<types::Message> {
+        self.state().trouble.get(Work::Upload.name()).cloned()
+    }
+}
+
 impl Work {
     /// Its name in a timeline's status.
     const fn name(self) -> &'static str {

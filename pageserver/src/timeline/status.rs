@@ -14,6 +14,7 @@ pub fn attaching_status(timeline_id: TimelineId, trouble: Option<String>) -> Tim
         positions: None,
         safekeeper: None,
         trouble,
+        upload_trouble: None,
         unreadable: None,
     }
 }
@@ -23,7 +24,6 @@ pub fn status_of(timeline: &Timeline) -> TimelineStatus {
     let stop_reason = timeline.stop_reason();
     let receiver = timeline.receiver_status();
     let lsns = timeline.store.lsns();
-    let storage_trouble = || timeline.store.stats().trouble.pop().map(|(_, why)| why);
     let state = match stop_reason.as_deref() {
         None => State::Active,
         Some(StopReason::Quarantined(_)) => State::Quarantined,
@@ -43,7 +43,8 @@ pub fn status_of(timeline: &Timeline) -> TimelineStatus {
         safekeeper: receiver.safekeeper,
         trouble: stop_reason
             .map(|reason| reason.message().to_owned())
-            .or(receiver.trouble.or_else(storage_trouble).map(|why| why.text)),
+            .or(receiver.trouble.map(|why| why.text)),
+        upload_trouble: timeline.store.upload_trouble().map(|why| why.text),
         unreadable: timeline.unreadable_pages(),
     }
 }

@@ -454,6 +454,7 @@ fn describe_sleeper(branch: &Branch, commit_lsn: Lsn) -> pageserver::TimelineSta
         }),
         safekeeper: None,
         trouble: None,
+        upload_trouble: None,
         unreadable: None,
     }
 }

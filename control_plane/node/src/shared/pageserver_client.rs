@@ -279,7 +279,8 @@ impl PageserverClient {
         let applied = || async {
             let status: pageserver::TimelineStatus =
                 timeout(STALL_TIMEOUT, self.api.get(&path, &[])).await.ok()?.ok()?;
-            let pause = if status.trouble.is_some() { STALL_TIMEOUT } else { INGEST_PAUSE_MAX };
+            let is_in_trouble = status.trouble.or(status.upload_trouble).is_some();
+            let pause = if is_in_trouble { STALL_TIMEOUT } else { INGEST_PAUSE_MAX };
             Some((status.positions.map_or(Lsn::INVALID, |positions| positions.ingest_lsn), pause))
         };
         if is_busy && advances_to(lsn, applied).await { Ok(()) } else { Err(error) }

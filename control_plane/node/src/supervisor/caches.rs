@@ -118,11 +118,13 @@ async fn round(
     })
     .await?;
 
+    // Processes of earlier versions ignore a parameter, and would refuse a further field.
     let is_store_away = state.node.view().has_lost_store;
+    let path = if is_store_away { "/v1/cache?is_store_away=true" } else { "/v1/cache" };
     let asked = shares.into_iter().map(async |(bytes, record)| {
         let api = ApiClient::new(&record.listen_http, &state.cluster, INTERVAL);
         // A process that is starting, or of an earlier version, has no answer.
-        Some((record.id, api.put("/v1/cache", &CacheShare { bytes, is_store_away }).await.ok()?))
+        Some((record.id, api.put(path, &CacheShare { bytes }).await.ok()?))
     });
     caches.running.extend(join_all(asked).await.into_iter().flatten());
     Ok(caches)
