@@ -60,6 +60,11 @@ impl Archive {
         Ok(self.equal_copies(segment).await?.first().and_then(|copy| copy.checksum))
     }
 
+    /// How many copies of a whole segment there are.
+    pub async fn count_copies(&self, segment: Segment) -> Result<usize, ArchiveError> {
+        Ok(self.equal_copies(segment).await?.len())
+    }
+
     /// Adds a copy of a whole segment. That also repairs one whose copies are damaged.
     pub async fn put(&self, segment: Segment, wal: Bytes) -> Result<(), ArchiveError> {
         let stem = format!("{}segments/{}", self.folder(segment.timeline_id), segment.name());

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use pgformat::wal::PAGE_SIZE;
 use types::{Lsn, Term};
 
+use crate::jobs::archive_race::Race;
 use crate::timeline::Timeline;
 
 /// WAL that an idle timeline keeps on this disk, so that its last records are found without the
@@ -35,6 +36,7 @@ pub struct Progress {
     noted_term: Option<Term>,
     /// The pieces after this member's last upload, and when the archive was listed for them.
     uploaded: Option<(Beginning, Instant)>,
+    race: Race,
 }
 
 impl Progress {
@@ -47,6 +49,7 @@ impl Progress {
             pieces_lsn,
             noted_term: None,
             uploaded: None,
+            race: Race::default(),
         }
     }
 
@@ -62,6 +65,8 @@ impl Progress {
 pub struct Due {
     /// How far WAL is committed.
     pub commit_lsn: Lsn,
+    /// How many members have their turns before this one.
+    pub members_before: u32,
     /// This member uploads whole segments up to here: the members before it have had their turns.
     pub upload_to: Lsn,
     /// This member uploads a piece if the archive ends before this position.
@@ -163,7 +168,7 @@ impl Steps<'_> {
 
     /// Makes sure that a segment is archived or has expired. Returns where to go on; `None` if it
     /// is another member's turn.
-    async fn archive_segment(&self, segment: Segment) -> Result<Option<Lsn>, ArchiveError> {
+    async fn archive_segment(&mut self, segment: Segment) -> Result<Option<Lsn>, ArchiveError> {
         // In this order: a segment that is missing because it has expired is below the mark by now.
         let checksum = self.archive.checksum(segment).await;
         let needed_from =
@@ -174,8 +179,15 @@ impl Steps<'_> {
 
         match checksum? {
             None if segment.end() > self.due.upload_to => return Ok(None),
-            None => self.archive.put(segment, self.own_wal(segment).await?).await?,
+            None if !self.progress.race.may_upload(Instant::now()) => return Ok(None),
+            None => {
+                let began = Instant::now();
+                self.archive.put(segment, self.own_wal(segment).await?).await?;
+                let copies = self.archive.count_copies(segment).await?;
+                self.progress.race.note_own(began, Instant::now(), copies, self.due.members_before);
+            }
             Some(checksum) => {
+                self.progress.race.note_others(Instant::now());
                 if self
                     .second_copy(segment)
                     .await?

@@ -263,7 +263,8 @@ impl Watched {
         let is_disk_short = timelines.disk_free_bytes() / 2 < timelines.context.disk_reserve_bytes
             || self.timeline.refusal().is_some();
         let keep_bytes = if is_disk_short || is_idle { 0 } else { archiver.wal_keep_bytes };
-        let due = Due { commit_lsn, upload_to, pieces_to, keep_bytes, is_idle };
+        let due =
+            Due { commit_lsn, members_before: turns, upload_to, pieces_to, keep_bytes, is_idle };
         Some((self.progress.take()?, due))
     }
 

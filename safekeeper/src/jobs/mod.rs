@@ -3,7 +3,7 @@
 //!
 //! In the background, until the safekeeper ends:
 //! - [`archiver`]: brings committed WAL to the object store, and deletes it here, by
-//!   [`archive_steps`]
+//!   [`archive_steps`] and [`archive_race`]
 //! - [`skip_ahead`]: brings this member back when the WAL that it lacks has expired
 //! - [`sleep`]: closes timelines that are not in use
 //! - [`leaderless_commit`]: finds out what is committed after a compute was killed
@@ -15,6 +15,7 @@
 //!
 //! [`peers`] lets them ask the other safekeepers.
 
+pub mod archive_race;
 pub mod archive_steps;
 pub mod archiver;
 pub mod heartbeat;
