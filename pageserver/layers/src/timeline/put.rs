@@ -83,7 +83,7 @@ impl Timeline {
         last: Lsn,
         batch: &[Entry],
     ) -> Result<(), StorageError> {
-        while self.is_disk_full() {
+        while self.unsent_at_limit().is_some() {
             self.state().check_running()?;
             tokio::time::sleep(DISK_DELAY).await;
         }
@@ -107,10 +107,14 @@ impl Timeline {
         }
     }
 
-    /// Whether too many of its project's layers wait for the object store, and some of them are
-    /// this timeline's.
-    fn is_disk_full(&self) -> bool {
-        self.share.unsent_at_limit.load(Relaxed) > 0 && !self.files().unsent().is_empty()
+    /// The bytes of its project's layers that wait for the object store, if they are too many and
+    /// some of them are this timeline's. The project's figure may be a second old, in which a bulk
+    /// load writes hundreds of megabytes.
+    fn unsent_at_limit(&self) -> Option<u64> {
+        let (own, project) =
+            (self.files().unsent_bytes(), self.share.unsent_at_limit.load(Relaxed));
+        let is_full = project > 0 || own >= self.context.config.unsent_bytes;
+        (is_full && own > 0).then_some(project.max(own))
     }
 
     /// How many uploaded layers a read may have to search; zero if merges cannot reduce that.
@@ -126,11 +130,8 @@ impl Timeline {
     /// See [`crate::TimelineStats::slowed`]. The first step of backpressure is normal, and is not
     /// reported.
     pub(super) fn why_slowed(&self) -> Option<String> {
-        if self.is_disk_full() {
-            return Some(format!(
-                "{} MiB of layers wait for the object store",
-                self.share.unsent_at_limit.load(Relaxed) >> 20
-            ));
+        if let Some(bytes) = self.unsent_at_limit() {
+            return Some(format!("{} MiB of layers wait for the object store", bytes >> 20));
         }
         let depth = self.depth_to_merge();
         (depth > backpressure::SLOW_DEPTH).then(|| {
