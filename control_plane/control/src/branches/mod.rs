@@ -288,7 +288,7 @@ async fn make_storage(state: &SharedState, branch: Branch) -> Result<Branch, Api
     if let Err(error) = state.storage.create_timeline(&*state.catalog.get().await?, &branch).await {
         // The first failure is what the user should see.
         return Err(if branch_reconciler::begin_deletion(state, &branch).await.is_ok() {
-            error
+            ApiError { message: format!("'{}' was not created: {error}", branch.name), ..error }
         } else {
             may_remain(error, &branch.name)
         });

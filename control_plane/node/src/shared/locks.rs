@@ -9,10 +9,11 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tokio::sync::{MutexGuard, OwnedMutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use tokio::time::timeout;
 
 /// Locks by name, each of which exists while it is held or waited for.
 #[derive(Default)]
@@ -51,6 +52,11 @@ impl<T: Clone> SharedQuestions<T> {
         answer
     }
 }
+
+/// A task that waits for the locks of all projects lets others past at this interval, but only so
+/// often: otherwise it might never get its turn.
+const PASS_INTERVAL: Duration = Duration::from_secs(3);
+const PASSES_MAX: usize = 50;
 
 /// The locks of all projects.
 #[derive(Default)]
@@ -94,7 +100,15 @@ impl ChangeLocks {
 
     /// Waits for the locks of all projects, also of those that are yet to be made. Needs the lock
     /// of the quorum.
+    ///
+    /// All projects queue up behind this, so they are let past while one of them keeps its lock for
+    /// long, as it does when its pageserver is behind.
     pub async fn all_projects(&self) -> RwLockWriteGuard<'_, ()> {
+        for _ in 0..PASSES_MAX {
+            if let Ok(all) = timeout(PASS_INTERVAL, self.all.write()).await {
+                return all;
+            }
+        }
         self.all.write().await
     }
 
@@ -122,6 +136,17 @@ mod tests {
         drop(shop);
         let _all = locks.all().await;
         assert!(locks.try_project("blog").is_none());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_change_of_the_cluster_that_waits_for_one_project_lets_the_others_past() {
+        let locks = ChangeLocks::default();
+        let shop = locks.project("shop").await;
+        let others = async {
+            assert!(timeout(2 * PASS_INTERVAL, locks.project("blog")).await.is_ok());
+            drop(shop);
+        };
+        let (_all, ()) = tokio::join!(locks.all(), others);
     }
 
     #[tokio::test]
