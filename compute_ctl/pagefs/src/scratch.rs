@@ -67,17 +67,16 @@ fn checksum(object: ScratchId, offset: u32, block: BlockNumber, page: &[u8]) -> 
 }
 
 impl Extent {
-    /// Appends the blocks `halves` of a chunk, whose bytes are `chunk`, to the `bytes` of `object`.
+    /// Appends the blocks `halves` of a chunk, whose bytes are `pages`, to the `bytes` of `object`.
     pub(crate) fn of_pages(
         (object, bytes): (&Arc<ScratchId>, &mut Vec<u8>),
         number: ChunkNumber,
         halves: Halves,
-        chunk: &[u8],
+        pages: &[u8],
     ) -> Extent {
         let offset = bytes.len() as u32;
-        for block in chunk::blocks(number, halves) {
-            let page =
-                &chunk[block as usize * BLOCK_SIZE % chunk::CHUNK_BYTES as usize..][..BLOCK_SIZE];
+        for (index, block) in chunk::blocks(number, halves).enumerate() {
+            let page = &pages[index * BLOCK_SIZE..][..BLOCK_SIZE];
             let sum = checksum(**object, bytes.len() as u32, block, page);
             bytes.extend_from_slice(page);
             bytes.extend(sum);
@@ -227,16 +226,15 @@ pub fn sparsest(objects: &BTreeMap<ScratchId, (u64, u64)>) -> BTreeSet<ScratchId
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::chunk::CHUNK_BYTES;
 
     const MIB: u64 = 1 << 20;
 
     #[test]
     fn a_page_is_read_alone_and_only_from_its_own_place() {
-        let chunk = Vec::from_iter((0..CHUNK_BYTES).map(|at| (at / BLOCK_SIZE as u64) as u8));
+        let pages = [0, 5, 31].map(|block| [block; BLOCK_SIZE]).concat();
         let mut bytes = vec![9; 100];
         let halves = 0b11 | 0b11 << 10 | 0b11 << 62;
-        let whole = Extent::of_pages((&Arc::new(7), &mut bytes), 2, halves, &chunk);
+        let whole = Extent::of_pages((&Arc::new(7), &mut bytes), 2, halves, &pages);
         let read = |extent: &Extent, bytes: &[u8]| {
             let Range { start, end } = extent.range();
             let mut found = Unpacked::default();

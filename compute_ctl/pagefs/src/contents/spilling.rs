@@ -29,13 +29,13 @@ pub struct Spill {
 }
 
 impl Spill {
-    /// Whether it has any written block.
-    pub fn has_pages(&self) -> bool {
-        self.pages != 0
+    /// Its written blocks, in order.
+    pub fn blocks(&self) -> Vec<BlockNumber> {
+        chunk::blocks(self.chunk.number, self.pages).collect()
     }
 
-    /// Appends it to the `bytes` of `object`. `local` has the chunk's bytes in the local file and
-    /// `kept` its local differences, both as they were after [`Contents::begin_spill`].
+    /// Appends it to the `bytes` of `object`. `local` has the bytes of its blocks and `kept` the
+    /// chunk's local differences, both as they were after [`Contents::begin_spill`].
     pub fn pack(
         &mut self,
         (object, bytes): (&Arc<ScratchId>, &mut Vec<u8>),
@@ -43,7 +43,7 @@ impl Spill {
         mut kept: Differences,
     ) {
         let number = self.chunk.number;
-        if self.has_pages() {
+        if self.pages != 0 {
             self.extents.push(Extent::of_pages((object, bytes), number, self.pages, local));
         }
         kept.0.retain(|block, _| self.pages & chunk::locate(*block).1 == 0);

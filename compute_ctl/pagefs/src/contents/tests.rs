@@ -322,8 +322,9 @@ impl World {
         let Some(mut spill) = self.contents.begin_spill(number) else { return };
         let mut bytes = Vec::new();
         let object = Arc::new(self.scratch.len() as u128);
-        let local = &self.file[bytes_of_chunk(number).start as usize..];
-        spill.pack((&object, &mut bytes), local, self.kept(&[number * 32]));
+        let page = |block| &self.file[block as usize * BLOCK_SIZE..][..BLOCK_SIZE];
+        let local = Vec::from_iter(spill.blocks().into_iter().map(page)).concat();
+        spill.pack((&object, &mut bytes), &local, self.kept(&[number * 32]));
         self.scratch.push(bytes);
         self.spills.push((number, spill));
     }

@@ -79,7 +79,7 @@ impl MountedFile {
 
     /// Reads ascending `blocks`, and not the holes between them: the kernel would fill its cache
     /// with their zeros.
-    fn read_blocks(&self, blocks: &[BlockNumber]) -> io::Result<Vec<u8>> {
+    pub(super) fn read_blocks(&self, blocks: &[BlockNumber]) -> io::Result<Vec<u8>> {
         let mut pages = vec![0; blocks.len() * BLOCK_SIZE];
         let mut done = 0;
         for run in blocks.chunk_by(|block, next| block + 1 == *next) {

@@ -30,9 +30,7 @@ impl MountedFile {
             (spill, self.read_differences(&contents, &[(start / BLOCK_SIZE as u64) as u32])?)
         };
 
-        let mut local = vec![0; if spill.has_pages() { CHUNK_BYTES as usize } else { 0 }];
-        self.read_local(start, &mut local)?;
-        spill.pack(object, &local, kept);
+        spill.pack(object, &self.read_blocks(&spill.blocks())?, kept);
         Ok(Some(spill))
     }
 
