@@ -1,7 +1,7 @@
 //! How much of the local disk a compute's pages take, and how much they may. The mount keeps
 //! count, the node sets the share, and `files::fuse::evictor` makes the two agree.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use pagefs::{Millis, Survey};
@@ -13,6 +13,8 @@ use wire::cache::{AgedBytes, CacheStatus, Waits, Warming};
 /// A page that was sealed or is fetched ahead counts as last used this many milliseconds ago, until
 /// it is read. So a start displaces nothing that other endpoints are using.
 pub const AGE_OF_UNUSED: u64 = 300_000;
+/// What the node says about the object store counts for this long, since the node may die.
+const NEWS_LIFETIME: Duration = Duration::from_secs(30);
 
 /// The figures of one compute's cache.
 #[derive(Debug)]
@@ -38,8 +40,8 @@ pub struct Cache {
     evicted: AtomicU64,
     marked: AtomicU64,
     spilled: AtomicU64,
-    /// What the node has last said about the object store.
-    pub is_store_away: AtomicBool,
+    /// When the node has last said that the object store is away, unless it is back.
+    store_away_at: Mutex<Option<Instant>>,
     /// Wakes the evictor.
     pub needs_room: Notify,
     /// The share with which it began: the node's whole budget.
@@ -80,7 +82,7 @@ impl Cache {
             evicted: AtomicU64::new(0),
             marked: AtomicU64::new(0),
             spilled: AtomicU64::new(0),
-            is_store_away: AtomicBool::new(false),
+            store_away_at: Mutex::default(),
             needs_room: Notify::new(),
             first_share: share,
             rounds: AtomicU64::new(0),
@@ -113,6 +115,16 @@ impl Cache {
         if self.share.swap(bytes, Relaxed) != bytes {
             self.needs_room.notify_one();
         }
+    }
+
+    /// Notes what the node says about the object store.
+    pub fn set_store_away(&self, is_away: bool) {
+        *self.store_away_at.lock() = is_away.then(Instant::now);
+    }
+
+    /// Whether the node has lately said that the object store is away.
+    pub fn is_store_away(&self) -> bool {
+        self.store_away_at.lock().is_some_and(|at| at.elapsed() < NEWS_LIFETIME)
     }
 
     /// Counts the shares that it gets.
@@ -255,6 +267,7 @@ impl Cache {
             hits: self.hits.load(Relaxed),
             misses: self.misses.load(Relaxed),
             evicted_bytes: self.evicted.load(Relaxed),
+            spilled_bytes: Some(self.spilled_bytes()).filter(|bytes| *bytes > 0),
             by_age: Vec::new(),
         }
     }

@@ -321,11 +321,7 @@ async fn put_cache(
     Json(share): Json<CacheShare>,
 ) -> Json<CacheStatus> {
     state.board.cache.set_share(share.bytes);
-    state
-        .board
-        .cache
-        .is_store_away
-        .store(query.is_store_away, std::sync::atomic::Ordering::Relaxed);
+    state.board.cache.set_store_away(query.is_store_away);
     Json(state.board.cache.status_with_ages())
 }
 

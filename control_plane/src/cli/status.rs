@@ -93,7 +93,7 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
     if !status.caches.is_empty() {
         print("")?;
         print_table(
-            &["CACHE", "SIZE", "LIMIT", "NOT EVICTABLE", "EVICTED", "HITS"],
+            &["CACHE", "SIZE", "LIMIT", "NOT EVICTABLE", "EVICTED", "SPILLED", "HITS"],
             &status.caches.iter().map(cache_row).collect::<Vec<_>>(),
         )?;
     }
@@ -223,6 +223,7 @@ fn cache_row(ProcessCache { process, node, running, status }: &ProcessCache) -> 
         if *running { size(status.limit_bytes) } else { "sealed".into() },
         size(status.unevictable_bytes),
         if_running(size(status.evicted_bytes)),
+        status.spilled_bytes.map_or_else(|| "-".into(), size),
         hit_rate.map_or_else(|| "-".into(), |percent| format!("{percent}%")),
     ]
 }

@@ -162,9 +162,10 @@ pub enum Refusal {
     /// This timeline's WAL takes too much of the disk, compared with the space that is left for all
     /// timelines (also decided by the driver).
     #[error(
-        "the WAL of this branch takes {local_bytes} bytes of the disk, too much for the \
-         {spare_bytes} that are left for all branches. It can continue once WAL is archived or \
-         the disk has more room"
+        "the WAL of this branch takes {} MiB of the disk, too much for the {} MiB that are left \
+         for all branches. It can continue once WAL is archived or the disk has more room",
+        local_bytes >> 20,
+        spare_bytes >> 20
     )]
     DiskShareUsed {
         /// Bytes that this timeline's WAL takes.

@@ -55,6 +55,9 @@ pub struct CacheStatus {
     pub misses: u64,
     /// The space that evictions have freed.
     pub evicted_bytes: u64,
+    /// The bytes of an endpoint's scratch objects, if it has any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub spilled_bytes: Option<u64>,
     /// How long an endpoint's misses have taken.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub waits: Option<Waits>,

@@ -239,8 +239,9 @@ async fn status(_: Authenticated, State(state): State<AppState>) -> Json<Status>
     let reserve = timelines.context.disk_reserve_bytes;
     let refusing = (disk_free_bytes <= reserve).then(|| {
         format!(
-            "only {disk_free_bytes} bytes are free, and {reserve} are kept in reserve: make room \
-             on the disk"
+            "only {} MiB are free, and {} MiB are kept in reserve: make room on the disk",
+            disk_free_bytes >> 20,
+            reserve >> 20
         )
     });
 

@@ -19,6 +19,7 @@ use types::{DiskSpace, Lsn};
 use wire::problems::{ProblemCode, Problems};
 use wire::task::spawn_blocking;
 
+use super::cache_full::{CacheFull, Figures};
 use super::cost;
 use super::files::Files;
 use super::forgetting::Wanted;
@@ -72,6 +73,7 @@ pub struct Evictor {
     store: Arc<Store>,
     health: Arc<Health>,
     problems: Problems,
+    full: Mutex<CacheFull>,
     backpressure: Arc<Backpressure>,
     /// `None` for a replica.
     pub spiller: Option<Spiller>,
@@ -105,6 +107,7 @@ impl Evictor {
             store,
             health,
             problems,
+            full: Mutex::default(),
             backpressure,
             spiller,
             disk: Mutex::new(DiskSpace { size: u64::MAX, free: u64::MAX }),
@@ -121,7 +124,7 @@ impl Evictor {
     pub async fn run(self: Arc<Self>) {
         // A lag that comes from an outage slows nobody down (hazard H-S15).
         let ingest_lsn = || async {
-            if self.store.cache.is_store_away.load(Relaxed) {
+            if self.store.cache.is_store_away() {
                 return None;
             }
             self.store.await_ingest(Lsn::INVALID).await.ok()
@@ -244,22 +247,19 @@ impl Evictor {
     }
 
     fn report(&self, unevictable: u64) {
-        // Some pages can never be evicted, and a cache that is given next to nothing is no problem.
-        let allowed = self.store.cache.share().min(self.store.cache.limit());
-        if unevictable <= allowed.max(64 << 20) {
+        let cache = &self.store.cache;
+        let figures = Figures {
+            room: cache.share().min(cache.limit()),
+            unevictable,
+            excess: cache.excess(),
+            is_stalled: self.is_stalled.load(Relaxed),
+            spilled: cache.spilled_bytes(),
+            spill_failure: self.spiller.as_ref().and_then(Spiller::failure),
+        };
+        let Some(message) = self.full.lock().check(&figures, Instant::now()) else {
             return self.problems.clear(ProblemCode::CacheFull, "");
-        }
-        let message = format!(
-            "{} MiB of its pages cannot be evicted, and its share of the budget is {} MiB: they \
-             belong to unlogged or temporary tables, to an index that is being built, or to a long \
-             transaction. Drop those tables, or raise what limits it: the node's cache_mib, or \
-             its project's --max-local-disk",
-            unevictable >> 20,
-            allowed >> 20
-        );
-        let failure = self.spiller.as_ref().and_then(Spiller::failure);
-        let why = failure.map(|why| format!(". They cannot go to the object store either: {why}"));
-        self.problems.set(ProblemCode::CacheFull, "", message + &why.unwrap_or_default());
+        };
+        self.problems.set(ProblemCode::CacheFull, "", message);
     }
 
     /// Evicts what was used longest ago. Returns whether that has freed anything.

@@ -8,6 +8,7 @@
 //! Each uses only those above it in this list.
 //! ```text
 //! kernel        connections, limits, the read-ahead window
+//! cache_full    decides whether the cache is reported as full, and why
 //! cost          what a round of background work has cost
 //! health        whether the mount can still be trusted
 //! reserve       what happens when the disk runs full
@@ -49,6 +50,7 @@
 
 mod backend;
 mod buffers;
+mod cache_full;
 mod cancel;
 mod cost;
 mod evictor;

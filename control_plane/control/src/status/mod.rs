@@ -679,8 +679,8 @@ fn check_lags(
 
         if let Some(pages) = timeline.positions() {
             let process = pageserver_id(timeline.pageserver_id);
-            let consequence = "endpoints and branches that start now wait for it. Its log tells \
-                               why it makes no progress";
+            let consequence = "endpoints and branches that start now wait for it. If no other \
+                               problem of the pageserver says why, its log does";
             check_lag(Follower::Ingest, &process, pages.ingest_lsn, commit_lsn, consequence);
             let consequence = "the object store may not answer; until it does, what is missing \
                                there exists only here and in the WAL";
