@@ -496,6 +496,27 @@ fn a_stop_that_is_slow_keeps_unlogged_tables() {
     assert_eq!(cluster.sql("main", "TABLE u"), "7");
 }
 
+fn has_noticed_an_outage(cluster: &Cluster) -> bool {
+    let log = std::fs::read_to_string(cluster.dir.join("control-plane.log"));
+    log.expect("a log").contains("nothing can be started on this node")
+}
+
+#[test]
+fn a_store_that_takes_requests_and_never_answers_counts_as_away() {
+    let store = FarStore::start("127.0.0.1", Distance::default());
+    let cluster = store.start_cluster(&[]);
+    cluster.expect_errors(harness::AFTER_FAULTS);
+    let is_named = || cluster.problems().contains("object store");
+
+    store.set_distance(Distance { delay: Duration::from_secs(3600), ..Distance::default() });
+    cluster.sql("main", "CHECKPOINT");
+    eventually("the node knows of the outage", || has_noticed_an_outage(&cluster));
+    assert!(is_named());
+
+    store.set_distance(Distance::default());
+    eventually("the outage has ended", || !is_named());
+}
+
 /// Hazard H-S15.
 #[test]
 fn while_the_store_is_away_only_the_disk_limits_the_caches() {
@@ -507,10 +528,7 @@ fn while_the_store_is_away_only_the_disk_limits_the_caches() {
     let [store, away] = ["objects", "away"].map(|name| cluster.dir.join(name));
     std::fs::rename(&store, &away).expect("a folder");
     // A safekeeper may report the outage seconds before the node that gives out the budget.
-    eventually("the node knows of the outage", || {
-        let log = std::fs::read_to_string(cluster.dir.join("control-plane.log"));
-        log.expect("a log").contains("nothing can be started on this node")
-    });
+    eventually("the node knows of the outage", || has_noticed_an_outage(&cluster));
 
     cluster.limit_caches(2);
     drop_kernels_cache(&cluster);

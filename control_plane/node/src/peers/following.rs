@@ -129,12 +129,9 @@ async fn read(state: &SharedState, what: Read) -> anyhow::Result<()> {
     let node = &state.node;
     let store = &*state.bucket;
     if node.entry.safekeepers.is_some() && what == Read::Everything {
-        let reading = async { Ok(read_now(state).await.map(drop)?) };
-        if node.is_standalone() {
-            return reading.await;
-        }
-        // Until this fails, the other nodes leave control to this one.
-        return bucket::within(store, 2 * STORE_TIMEOUT, reading).await?;
+        // Until this fails, nobody learns of an outage, and other nodes leave control to this one.
+        bucket::within(store, 2 * STORE_TIMEOUT, read_now(state)).await??;
+        return Ok(());
     }
 
     let is_poll = matches!(what, Read::RosterVersion | Read::BothVersions);
