@@ -281,10 +281,10 @@ impl Monitor {
                     )
                 },
             );
-            // While ingest waits, the pageserver does not learn of further commits.
-            let lag_mib = commit_lsn.bytes_since(ingest_lsn.min(commit_lsn)).div_ceil(1 << 20);
+            // While ingest waits, the pageserver does not learn of further commits, so it cannot
+            // tell how far it is behind.
             let message = format!(
-                "the pageserver is at least {lag_mib} MiB of WAL behind, and computes start only \
+                "the pageserver has applied WAL only up to {ingest_lsn}, and computes start only \
                  once it has caught up. {why}"
             );
             found.push(Symptom::new(ProblemCode::IngestBehind, Duration::ZERO, message));

@@ -40,8 +40,8 @@ impl CacheFull {
         let [unevictable, room] = [figures.unevictable, figures.room].map(|bytes| bytes >> 20);
         let message = if figures.unevictable > figures.room.max(HARMLESS_BYTES) {
             let advice = if figures.spilled > 0 && figures.spill_failure.is_none() {
-                "Some have spilled to the object store, which makes their queries slower: more \
-                 room on the disk avoids that"
+                "Some have spilled to the object store, which makes their queries slower: free \
+                 some room on the disk, or raise the node's cache_mib if that is the limit"
             } else {
                 "Drop those tables, or raise what limits it: the node's cache_mib, or its \
                  project's --max-local-disk"
