@@ -35,7 +35,7 @@ impl CacheFull {
     pub fn check(&mut self, figures: &Figures, now: Instant) -> Option<String> {
         // A pageserver that is behind answers now and then, which does not end the wait.
         let since = self.0.or(figures.is_stalled.then_some(now));
-        self.0 = since.filter(|_| figures.excess > HARMLESS_BYTES);
+        self.0 = if figures.excess > HARMLESS_BYTES { since } else { None };
 
         let [unevictable, room] = [figures.unevictable, figures.room].map(|bytes| bytes >> 20);
         let message = if figures.unevictable > figures.room.max(HARMLESS_BYTES) {
