@@ -7,6 +7,7 @@
 //! Crash story: an object is there whole or not at all. A put whose answer was lost is asked again
 //! until it is resolved ([`put_once`]).
 
+use std::cell::Cell;
 use std::fs::File;
 use std::ops::Range;
 use std::sync::Arc;
@@ -180,7 +181,7 @@ pub async fn open(url: &str) -> Result<Arc<dyn Bucket>, BucketError> {
 const REQUESTS_IN_A_ROW: u32 = 16;
 
 /// Gives up on `work`, which waits for `bucket`, after `timeout`. A put may still land after that.
-/// A store that answers slowly gets more time.
+/// A store that answers slowly gets more time, and the time in which objects arrive does not count.
 pub async fn within<T>(
     bucket: &dyn Bucket,
     timeout: Duration,
@@ -188,19 +189,23 @@ pub async fn within<T>(
 ) -> Result<T, BucketError> {
     let began = tokio::time::Instant::now();
     let mut work = std::pin::pin!(work);
-    loop {
-        let allowed = timeout + requests::answer_time() * REQUESTS_IN_A_ROW;
-        if began.elapsed() >= allowed {
-            requests::count_failure();
-            return Err(BucketError::Unavailable(outage::no_answer(&bucket.address(), allowed)));
+    let waiting = async {
+        loop {
+            let allowed = timeout
+                + requests::answer_time() * REQUESTS_IN_A_ROW
+                + requests::DOWNLOAD_TIME.with(Cell::get);
+            let left = allowed.saturating_sub(began.elapsed());
+            if left.is_zero() {
+                requests::count_failure();
+                let reason = outage::no_answer(&bucket.address(), allowed);
+                return Err(BucketError::Unavailable(reason));
+            }
+            if let Ok(outcome) = tokio::time::timeout(timeout.min(left), &mut work).await {
+                return Ok(outcome);
+            }
         }
-        if let Ok(outcome) =
-            tokio::time::timeout(timeout.min(allowed.saturating_sub(began.elapsed())), &mut work)
-                .await
-        {
-            return Ok(outcome);
-        }
-    }
+    };
+    requests::DOWNLOAD_TIME.scope(Cell::default(), waiting).await
 }
 
 /// Stores an object and says whether the one that is there now is ours (hazard H-D10).

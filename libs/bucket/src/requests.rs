@@ -3,6 +3,7 @@
 //! S3 counts every attempt. A folder counts one for each operation, as S3 would for up to a
 //! thousand objects.
 
+use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
@@ -29,6 +30,11 @@ static FAILURES: AtomicU64 = AtomicU64::new(0);
 /// When the slowest of the last answers began, and how long it had taken.
 static SLOW_ANSWER: Mutex<Option<(Instant, Duration)>> = Mutex::new(None);
 
+tokio::task_local! {
+    /// For how long objects have been arriving for the work in [`crate::within`].
+    pub(crate) static DOWNLOAD_TIME: Cell<Duration>;
+}
+
 pub(crate) fn count(kind: Kind) {
     REQUESTS[kind as usize].fetch_add(1, Ordering::Relaxed);
 }
@@ -44,6 +50,12 @@ pub(crate) fn note_answer(waited: Duration) {
     if last.is_none_or(|(at, slowest)| waited >= slowest || at.elapsed() > ANSWER_MEMORY / 2) {
         *last = Some((Instant::now(), waited));
     }
+}
+
+/// Notes that the next piece of an object has taken this long.
+#[cfg(feature = "s3")]
+pub(crate) fn note_piece(waited: Duration) {
+    let _ = DOWNLOAD_TIME.try_with(|time| time.set(time.get() + waited));
 }
 
 /// How long the store has lately taken to begin an answer, counted from the end of the request.

@@ -8,7 +8,7 @@ pub(crate) mod http;
 mod observer;
 
 use std::ops::Range;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use aws_config::SdkConfig;
@@ -147,8 +147,10 @@ impl S3 {
         // Copying each piece as it comes lets the connection use its buffer again.
         let mut bytes = Vec::with_capacity(len as usize);
         let failed = |error| errors::of_transport(&self.address(), &error).counted();
+        let mut last_at = Instant::now();
         while let Some(piece) = object.body.try_next().await.map_err(failed)? {
             bytes.extend_from_slice(&piece);
+            crate::requests::note_piece(std::mem::replace(&mut last_at, Instant::now()).elapsed());
         }
         Ok(bytes.into())
     }

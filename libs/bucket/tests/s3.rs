@@ -146,6 +146,29 @@ async fn an_upload_may_take_as_long_as_it_moves() {
 }
 
 #[tokio::test]
+async fn a_time_limit_does_not_count_the_time_in_which_an_object_arrives() {
+    let timeout = Duration::from_millis(1500);
+    for (sent, arrives) in [(30, true), (20, false)] {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        tokio::spawn(async move {
+            let mut stream = BufReader::new(listener.accept().await.unwrap().0);
+            receive(&mut stream, FAST, &Mutex::new(0)).await.unwrap();
+            stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 30\r\n\r\n").await.unwrap();
+            for _ in 0..sent {
+                tokio::time::sleep(timeout / 15).await;
+                stream.write_all(b"x").await.unwrap();
+            }
+            std::future::pending::<()>().await;
+        });
+
+        let store = server_at(&url, "slow", Duration::from_secs(60));
+        let read = bucket::within(&store, timeout, store.get("catalog")).await;
+        assert_eq!(read.ok(), arrives.then(|| Ok("x".repeat(30).into())));
+    }
+}
+
+#[tokio::test]
 async fn an_upload_that_stands_still_ends() {
     let (url, _) = serve(Line { breaks_at: 1 << 20, ..FAST }, |_| String::new()).await;
     let store = server_at(&url, "stalled", Duration::from_millis(500));
