@@ -207,18 +207,11 @@ impl CatalogStore {
         self.changed.subscribe()
     }
 
-    /// Decides a change whose outcome is open, if there is one. Otherwise it would take effect only
-    /// with the next change, which may be days away.
-    pub async fn settle(&self) -> Result<(), ApiError> {
-        let is_open = self.writer.lock().await.pending.is_some();
-        if is_open { self.refresh().await } else { Ok(()) }
-    }
-
     fn unsettled(&self) -> MutexGuard<'_, Option<Unsettled>> {
         self.unsettled.lock()
     }
 
-    /// Whether a put has failed or hangs, so that [`CatalogStore::settle`] has work.
+    /// Whether a put has failed or hangs, so that [`CatalogStore::refresh`] has to settle it.
     pub fn has_unsettled_change(&self) -> bool {
         self.unsettled().as_ref().is_some_and(|change| Instant::now() >= change.named_from)
     }

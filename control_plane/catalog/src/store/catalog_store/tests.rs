@@ -152,7 +152,7 @@ async fn a_change_that_fails_in_an_outage_does_not_happen_later() {
     assert_eq!(store.unsettled_change(), None);
 
     std::fs::rename(&away, &path).unwrap();
-    store.settle().await.unwrap();
+    store.refresh().await.unwrap();
     assert_eq!(store.get().await.unwrap().version, 1);
 }
 
@@ -178,7 +178,7 @@ async fn an_open_outcome_is_named_and_does_not_wait_for_the_next_change() {
     assert_eq!(store.unsettled_change().unwrap(), "deleting the branch 'dev'");
 
     std::fs::remove_dir(&obstacle).unwrap();
-    store.settle().await.unwrap();
+    store.refresh().await.unwrap();
     assert_eq!((store.get().await.unwrap().version, store.unsettled_change()), (2, None));
 }
 
