@@ -27,6 +27,8 @@ pub struct Distance {
     pub slow_one_in: Option<u64>,
     /// Requests for the catalog and the roster are not delayed.
     pub spares_catalog: bool,
+    /// A request whose first line has all these words ends its connection.
+    pub refuses: Option<&'static [&'static str]>,
 }
 
 impl Distance {
@@ -36,6 +38,7 @@ impl Distance {
         rate: Some(80e6),
         slow_one_in: None,
         spares_catalog: false,
+        refuses: None,
     };
 }
 
@@ -124,23 +127,27 @@ async fn accept(listener: TcpListener, server: String, shared: Arc<Shared>) {
         tokio::spawn(carry(requests, to_server, shared.clone(), delay_of_request));
         tokio::spawn(carry(answers, to_client, shared.clone(), |shared, _, bytes| {
             shared.fetched_bytes.fetch_add(bytes.len() as u64, Relaxed);
-            Duration::ZERO
+            Some(Duration::ZERO)
         }));
     }
 }
 
 /// A client sends its next request only after the last answer, so a request begins a read.
-fn delay_of_request(shared: &Shared, distance: Distance, bytes: &[u8]) -> Duration {
+/// Returns `None` for one that is refused.
+fn delay_of_request(shared: &Shared, distance: Distance, bytes: &[u8]) -> Option<Duration> {
     let line = bytes[..bytes.len().min(2000)].split(|byte| *byte == b'\r').next();
     let line = String::from_utf8_lossy(line.unwrap_or_default());
     let is_spared =
         distance.spares_catalog && (line.contains("catalog") || line.contains("roster"));
     if !line.ends_with(" HTTP/1.1") || is_spared {
-        return Duration::ZERO;
+        return Some(Duration::ZERO);
+    }
+    if distance.refuses.is_some_and(|words| words.iter().all(|word| line.contains(word))) {
+        return None;
     }
     let number = shared.requests.fetch_add(1, Relaxed) + 1;
     let is_slow = distance.slow_one_in.is_some_and(|count| number.is_multiple_of(count));
-    if is_slow { Duration::from_secs(1) } else { distance.delay }
+    Some(if is_slow { Duration::from_secs(1) } else { distance.delay })
 }
 
 /// Copies one direction of a connection.
@@ -148,14 +155,14 @@ async fn carry(
     mut from: OwnedReadHalf,
     mut to: OwnedWriteHalf,
     shared: Arc<Shared>,
-    delay_of: fn(&Shared, Distance, &[u8]) -> Duration,
+    delay_of: fn(&Shared, Distance, &[u8]) -> Option<Duration>,
 ) -> Option<()> {
     let mut buffer = vec![0; 256 << 10];
     let mut due = Instant::now();
     loop {
         let len = from.read(&mut buffer).await.ok().filter(|len| *len > 0)?;
         let distance = *shared.distance.lock().ok()?;
-        let delay = delay_of(&shared, distance, &buffer[..len]);
+        let delay = delay_of(&shared, distance, &buffer[..len])?;
         if !delay.is_zero() {
             sleep(delay).await;
         }

@@ -1,6 +1,6 @@
 //! Hosts that are lost or restarted while their endpoints sleep, or while the object store is away.
 
-use harness::{Hosts, eventually, in_own_network, query};
+use harness::{Distance, FarStore, Hosts, eventually, in_own_network, query};
 
 const SLEEPER: &str = "endpoint-shop%3Amain";
 
@@ -48,4 +48,29 @@ fn all_nodes_restart_and_serve_while_the_store_is_away() {
         hosts.varve(1, &["branch", "create", "later"]);
         assert_eq!(hosts.varve(1, &["psql", "later", "-XAtc", "SELECT count(*) FROM t"]), "1002");
     });
+}
+
+#[test]
+fn an_interrupted_first_read_of_the_catalog_still_restarts_the_pageserver() {
+    let store = FarStore::start("127.0.0.1", Distance::default());
+    let refuse = |words| store.set_distance(Distance { refuses: words, ..Distance::default() });
+    let cluster = store.start_cluster(&[]);
+    cluster.sql("main", "CREATE TABLE t AS SELECT 7");
+    let pid = || cluster.process("pageserver")["pid"].as_u64();
+    let first = pid().expect("a pageserver");
+    let status = || cluster.output(&["status", "--json"]).stdout;
+    let is_unreadable = || String::from_utf8_lossy(&status()).contains("catalog cannot be read");
+
+    refuse(Some(&[]));
+    cluster.crash("control-plane");
+    eventually("a read has failed", is_unreadable);
+    // That put follows each read of the catalog.
+    refuse(Some(&["PUT", "/format/"]));
+    eventually("only the put has failed", || !is_unreadable());
+    assert_ne!(cluster.problems(), "[]");
+    refuse(None);
+
+    eventually("it is restarted", || pid().is_some_and(|pid| pid != first));
+    eventually("the outage has ended", || cluster.problems() == "[]");
+    assert_eq!(cluster.sql("main", "TABLE t"), "7");
 }

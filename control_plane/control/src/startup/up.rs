@@ -55,9 +55,9 @@ async fn start_storage(state: &SharedState) -> Result<(), ApiError> {
     // A role that hangs must not hold up other commands.
     storage_roles::start_all(state, &storage_roles::all(state)).await?;
     let (_quorum, projects) = state.locks.all().await;
-    if following::read_now(state).await? {
-        storage_roles::start_all(state, &storage_roles::all(state)).await?;
-    }
+    following::read_now(state).await?;
+    // That may have stopped the pageservers.
+    storage_roles::start_all(state, &storage_roles::all(state)).await?;
 
     retention_settings::adopt_from_file(state).await?;
     protect_objects(state);

@@ -101,7 +101,11 @@ pub async fn keep_reporting_delay(state: Arc<SharedState>) {
 /// whether the read succeeded. `view` is from before the read.
 async fn read_and_report(state: &SharedState, view: &View, what: Read) -> bool {
     let node = &state.node;
-    let mut outcome = read(state, what).await;
+    let reading = async {
+        read(state, what).await?;
+        Ok(storage_roles::stop_stale_pageservers(state).await?)
+    };
+    let mut outcome = reading.await;
     if outcome.is_ok() && is_behind(view, own_versions(state).await) {
         // A node with a new disk remembers nothing that would show this (hazard H-N4).
         outcome = Err(anyhow!(
@@ -130,8 +134,7 @@ async fn read(state: &SharedState, what: Read) -> anyhow::Result<()> {
     let store = &*state.bucket;
     if node.entry.safekeepers.is_some() && what == Read::Everything {
         // Until this fails, nobody learns of an outage, and other nodes leave control to this one.
-        bucket::within(store, 2 * STORE_TIMEOUT, read_now(state)).await??;
-        return Ok(());
+        return Ok(bucket::within(store, 2 * STORE_TIMEOUT, read_everything(state)).await??);
     }
 
     let is_poll = matches!(what, Read::RosterVersion | Read::BothVersions);
@@ -160,11 +163,10 @@ async fn read(state: &SharedState, what: Read) -> anyhow::Result<()> {
 }
 
 /// Reads the catalog, and then the roster. A node that has founded its cluster also brings the
-/// roster up to date with its files. Returns whether the pageserver was stopped, as
-/// [`storage_roles::refresh_catalog`] does.
-pub async fn read_now(state: &SharedState) -> Result<bool, ApiError> {
+/// roster up to date with its files.
+async fn read_everything(state: &SharedState) -> Result<(), ApiError> {
     let _reading = state.process_lock("reading").lock_owned().await;
-    let has_stopped_pageserver = storage_roles::refresh_catalog(state).await?;
+    storage_roles::refresh_catalog(state).await?;
 
     let unavailable =
         |error| ApiError::unavailable(ErrorCode::ObjectStore, catalog::message_of(&error));
@@ -174,11 +176,18 @@ pub async fn read_now(state: &SharedState) -> Result<bool, ApiError> {
     } else {
         state.node.roster.refresh().await.map_err(unavailable)?;
     }
+    Ok(())
+}
 
+/// Reads catalog and roster for a command, without a time limit. That may
+/// [stop the pageservers](storage_roles::stop_stale_pageservers).
+pub async fn read_now(state: &SharedState) -> Result<(), ApiError> {
+    read_everything(state).await?;
+    storage_roles::stop_stale_pageservers(state).await?;
     state.update_view().await;
     state.node.problems.clear(ProblemCode::StoreAway, "");
     state.node.change_view(|view| view.set_reaches_store(true));
-    Ok(has_stopped_pageserver)
+    Ok(())
 }
 
 /// Puts the newest roster and catalog that this node has read or written into its view.

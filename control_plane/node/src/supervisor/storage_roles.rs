@@ -1,6 +1,7 @@
 //! Starts the storage roles: the safekeepers and the pageservers.
 
 use std::path::PathBuf;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
@@ -258,20 +259,24 @@ async fn await_answer(state: &SharedState, role: &StorageRole) -> anyhow::Result
     }
 }
 
-/// Reads the catalog again.
-///
-/// If the catalog could not be read before, the object store was unreachable or was the wrong one,
-/// and the pageservers found none of their timelines there. Then they are stopped, so that they
-/// start afresh, and the result is `true`.
-pub async fn refresh_catalog(state: &SharedState) -> Result<bool, ApiError> {
-    let was_unreadable = state.catalog.is_unreadable().await;
-    state.catalog.refresh().await?;
+/// Reads the catalog again. [`stop_stale_pageservers`] must follow the next read that succeeds.
+pub async fn refresh_catalog(state: &SharedState) -> Result<(), ApiError> {
+    // First, since a refresh may fail or be given up after it has made the catalog readable.
+    state.has_stale_pageservers.fetch_or(state.catalog.is_unreadable().await, Relaxed);
+    state.catalog.refresh().await
+}
 
-    if was_unreadable {
+/// If the catalog could not be read before, the object store was unreachable or was the wrong one,
+/// and the pageservers found none of their timelines there. Stops them then, so that they start
+/// afresh.
+pub async fn stop_stale_pageservers(state: &SharedState) -> Result<(), ApiError> {
+    let _stopping = state.process_lock("stale pageservers").lock_owned().await;
+    if state.has_stale_pageservers.load(Relaxed) {
         let processes = state.processes.clone();
         let ids = running_pageservers(state);
         blocking::run(move || ids.iter().try_for_each(|id| processes.stop(id, STOP_TIMEOUT)))
             .await?;
+        state.has_stale_pageservers.store(false, Relaxed);
     }
-    Ok(was_unreadable)
+    Ok(())
 }
