@@ -11,8 +11,7 @@ use tokio::time::{Instant, sleep, timeout};
 use types::{Lsn, PageserverId, TimelineId};
 use wire::http::{ApiError, ErrorCode};
 use wire::pageserver::{
-    self, Applied, AtLsn, HandOver, History, INGEST_PAUSE_MAX, Imported, LayerMap, SetHistory,
-    Space, TimelineIds,
+    self, Applied, AtLsn, HandOver, History, Imported, LayerMap, SetHistory, Space, TimelineIds,
 };
 use wire::problems::Problem;
 use wire::scrub::Scrub;
@@ -265,8 +264,9 @@ impl PageserverClient {
         }
     }
 
-    /// For a call that needs the WAL up to `lsn`, and has failed with `error`. Succeeds if the
-    /// pageserver was busy, as after a bulk write, and has now applied that WAL.
+    /// For a call that needs the WAL up to `lsn`, and has failed with `error`. Waits if the
+    /// pageserver is busy, as after a bulk write. Succeeds if the call is to be repeated: it then
+    /// works, or says how far the pageserver has come.
     pub async fn catch_up(
         &self,
         error: ApiError,
@@ -280,8 +280,8 @@ impl PageserverClient {
             let status: pageserver::TimelineStatus =
                 timeout(STALL_TIMEOUT, self.api.get(&path, &[])).await.ok()?.ok()?;
             let is_in_trouble = status.trouble.or(status.upload_trouble).is_some();
-            let pause = if is_in_trouble { STALL_TIMEOUT } else { INGEST_PAUSE_MAX };
-            Some((status.positions.map_or(Lsn::INVALID, |positions| positions.ingest_lsn), pause))
+            let lsn = status.positions.map_or(Lsn::INVALID, |positions| positions.ingest_lsn);
+            Some((lsn, is_in_trouble))
         };
         if is_busy && advances_to(lsn, applied).await { Ok(()) } else { Err(error) }
     }
@@ -295,27 +295,31 @@ impl PageserverClient {
     }
 }
 
-/// Whether `position` reaches `goal`. It also says for how long it may stand still.
-async fn advances_to<F: Future<Output = Option<(Lsn, Duration)>>>(
+/// Waits for `position` to reach `goal`, and returns whether it has done so or come nearer.
+/// `position` also says whether the pageserver is in trouble. If not, it may pause for long: it
+/// waits for each upload to a slow store.
+async fn advances_to<F: Future<Output = Option<(Lsn, bool)>>>(
     goal: Lsn,
     position: impl Fn() -> F,
 ) -> bool {
     let began_at = Instant::now();
+    let mut first = None;
     let mut last = None;
     let mut moved_at = began_at;
     while began_at.elapsed() < CATCH_UP_TIMEOUT {
-        let Some((now, pause_max)) = position().await else { return false };
+        let Some((now, is_in_trouble)) = position().await else { return false };
         if now >= goal {
             return true;
         }
+        first.get_or_insert(now);
         if last.replace(now) < Some(now) {
             moved_at = Instant::now();
-        } else if moved_at.elapsed() >= pause_max {
-            return false;
+        } else if is_in_trouble && moved_at.elapsed() >= STALL_TIMEOUT {
+            break;
         }
         sleep(STALL_TIMEOUT / 50).await;
     }
-    false
+    first < last
 }
 
 #[cfg(test)]
@@ -323,18 +327,20 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_pageserver_is_awaited_only_while_it_catches_up() {
-        for (goal, step, stalls_at, expected) in [
-            (60, 1, 999, (true, 60)),
-            (60, 20, 999, (true, 60)),
-            (60, 1, 20, (false, 50)),
-            (500, 1, 999, (false, 120)),
-            (0, 1, 0, (true, 0)),
+    async fn a_pageserver_is_awaited_for_two_minutes_unless_trouble_stops_it() {
+        for (goal, step, stalls_at, is_in_trouble, expected) in [
+            (60, 1, 999, true, (true, 60)),
+            (90, 45, 999, false, (true, 90)),
+            (60, 1, 20, true, (true, 25)),
+            (60, 1, 0, true, (false, 5)),
+            (60, 1, 0, false, (false, 120)),
+            (500, 1, 999, false, (true, 120)),
+            (0, 1, 0, false, (true, 0)),
         ] {
             let began_at = Instant::now();
             let seconds = || began_at.elapsed().as_secs();
             let position =
-                || async { Some((Lsn(seconds().min(stalls_at) / step * step), INGEST_PAUSE_MAX)) };
+                || async { Some((Lsn(seconds().min(stalls_at) / step * step), is_in_trouble)) };
             assert_eq!((advances_to(Lsn(goal), position).await, seconds()), expected);
         }
     }
