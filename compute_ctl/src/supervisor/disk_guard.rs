@@ -154,9 +154,11 @@ pub async fn await_room_for_start(board: &Board, seal_dir: &Path) {
     let needed = |disk: DiskSpace| disk.reserve() + reserve_len();
     while let Some(disk) = disk_space(seal_dir).ok().filter(|disk| disk.free < needed(*disk)) {
         let message = format!(
-            "the start waits until {} MiB of the disk are free. Free space, or give up the \
-             unlogged tables: stop the endpoint, and delete {}",
+            "the start waits until {} MiB of the disk are free, and {} MiB are. Free space, for \
+             example by stopping other endpoints. Or give up the unlogged tables: stop the \
+             endpoint, and delete {}",
             needed(disk) >> 20,
+            disk.free >> 20,
             seal_dir.display()
         );
         board.update(|status| status.reason = Some(message.clone()));

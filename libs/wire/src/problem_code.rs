@@ -180,8 +180,9 @@ problem_codes! {
             "[free space](operate.md#the-disk-is-full)";
         CacheFull = "cache-full":
             "an endpoint, running or stopped, has more pages that cannot be evicted than its \
-             share of the budget",
-            "[see what they are](local-disk.md#what-cannot-be-evicted), or raise `cache_mib`";
+             share of the budget, or they wait for a pageserver that is behind",
+            "[see what they are](local-disk.md#what-cannot-be-evicted). Those that wait for the \
+             pageserver go by themselves; for others you can raise `cache_mib`";
         StatementsLimited = "statements-limited":
             "the disk is nearly full, so the sessions that have filled it cannot write large files",
             "[free space](operate.md#the-disk-is-full)";
@@ -230,8 +231,8 @@ problem_codes! {
     "Pageserver" {
         IngestBehind = "ingest-behind":
             "the pageserver has not applied all committed WAL; starting endpoints wait",
-            "start missing safekeepers; give the pageserver more CPU or a faster object store, or \
-             wait";
+            "wait, or give the pageserver more CPU or a faster object store. If safekeepers are \
+             down, start them";
         IngestWaiting = "ingest-waiting":
             "the pageserver has not applied all committed WAL; starting endpoints wait",
             "start missing safekeepers; give the pageserver more CPU, or wait";

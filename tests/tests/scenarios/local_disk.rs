@@ -505,11 +505,11 @@ fn has_noticed_an_outage(cluster: &Cluster) -> bool {
 fn a_store_that_takes_requests_and_never_answers_counts_as_away() {
     let store = FarStore::start("127.0.0.1", Distance::default());
     let cluster = store.start_cluster(&[]);
-    cluster.expect_errors(harness::AFTER_FAULTS);
     let is_named = || cluster.problems().contains("object store");
 
     store.set_distance(Distance { delay: Duration::from_secs(3600), ..Distance::default() });
-    cluster.sql("main", "CHECKPOINT");
+    // Its first request is then for the catalog, and not a poll of the roster.
+    cluster.crash("control-plane");
     eventually("the node knows of the outage", || has_noticed_an_outage(&cluster));
     assert!(is_named());
 
@@ -552,6 +552,14 @@ fn the_budget_counts_from_the_start_and_for_stopped_endpoints() {
     cluster.sql("main", "CREATE UNLOGGED TABLE u AS SELECT generate_series(1, 600000)");
     cluster.varve(&["endpoint", "stop"]);
     eventually("its tables are named", || cluster.problems().contains("is stopped, and its"));
+
+    cluster.varve(&["project", "create", "shop"]);
+    cluster.sql("shop:main", "CREATE UNLOGGED TABLE u AS SELECT generate_series(1, 600000)");
+    cluster.varve(&["project", "delete", "shop", "--yes"]);
+    let is_advised = || cluster.problems().contains("varve project delete shop --now");
+    eventually("the way to free them is named", is_advised);
+    cluster.varve(&["project", "delete", "shop", "--now", "--yes"]);
+    eventually("they are gone", || !cluster.problems().contains("shop"));
 }
 
 #[test]

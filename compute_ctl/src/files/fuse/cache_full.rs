@@ -52,8 +52,8 @@ impl CacheFull {
                  index that is being built, or to a long transaction. {advice}"
             )
         } else if self.0.is_some_and(|since| now - since >= WAIT_MAX) {
-            "it is above its limit, because its pages cannot be evicted while the pageserver is \
-             behind or does not answer. It shrinks again once the pageserver has caught up"
+            "it is above its limit, because its pages could not be evicted while the pageserver \
+             was behind or did not answer. It shrinks soon after the pageserver has caught up"
                 .into()
         } else {
             return None;

@@ -349,13 +349,28 @@ fn check_stopped_computes(state: &SharedState, notices: &mut Findings) {
 /// Reports stopped endpoints whose unlogged tables take more than the whole budget.
 fn check_seals(state: &SharedState, findings: &mut Findings) {
     let Ok(budget) = state.cluster.budget() else { return };
+    let catalog = state.node.view().catalog;
+    let deleted_project = |process: &str| {
+        let (_, branch) = EndpointKind::of_process(process)?;
+        let project = catalog.as_ref()?.projects.get(catalog::branch_name::project(&branch))?;
+        project.deleted_at.map(|_| &project.name)
+    };
     let caches = state.caches.lock().clone();
     for ProcessCache { process, running, status, .. } in &caches {
         // The list may be a second old.
         if !running && status.unevictable_bytes > budget.0 && !state.processes.is_running(process) {
+            let advice = match deleted_project(process) {
+                Some(name) => format!(
+                    "They are kept for a recovery of its project: 'varve project delete {name} \
+                     --now' frees them, and deletes the project for good"
+                ),
+                None => "They can spill only while it runs. Start it, and drop them if you can, \
+                         or give the node more disk and raise cache_mib"
+                    .into(),
+            };
             let message = format!(
-                "it is stopped, and its unlogged tables take {} MiB of a budget of {} MiB. Start \
-                 it and drop them, or give the node more disk and raise cache_mib",
+                "it is stopped, and its unlogged tables take {} MiB of a budget of {} MiB. \
+                 {advice}",
                 status.unevictable_bytes >> 20,
                 budget.0 >> 20
             );
