@@ -52,9 +52,12 @@ pub(crate) fn note_answer(waited: Duration) {
     }
 }
 
-/// Notes that the next piece of an object has taken this long.
+/// Notes that the next `len` bytes of an object have taken this long. A trickle counts only in
+/// part, so that it ends as an outage.
 #[cfg(feature = "s3")]
-pub(crate) fn note_piece(waited: Duration) {
+pub(crate) fn note_piece(len: usize, waited: Duration) {
+    const BYTES_PER_SECOND_MIN: f64 = 16384.0;
+    let waited = waited.min(Duration::from_secs_f64(len as f64 / BYTES_PER_SECOND_MIN));
     let _ = DOWNLOAD_TIME.try_with(|time| time.set(time.get() + waited));
 }
 

@@ -150,7 +150,8 @@ impl S3 {
         let mut last_at = Instant::now();
         while let Some(piece) = object.body.try_next().await.map_err(failed)? {
             bytes.extend_from_slice(&piece);
-            crate::requests::note_piece(std::mem::replace(&mut last_at, Instant::now()).elapsed());
+            let waited = std::mem::replace(&mut last_at, Instant::now()).elapsed();
+            crate::requests::note_piece(piece.len(), waited);
         }
         Ok(bytes.into())
     }

@@ -148,23 +148,24 @@ async fn an_upload_may_take_as_long_as_it_moves() {
 #[tokio::test]
 async fn a_time_limit_does_not_count_the_time_in_which_an_object_arrives() {
     let timeout = Duration::from_millis(1500);
-    for (sent, arrives) in [(30, true), (20, false)] {
+    for (piece_len, sent, arrives) in [(8192, 30, true), (8192, 20, false), (1, 30, false)] {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         tokio::spawn(async move {
             let mut stream = BufReader::new(listener.accept().await.unwrap().0);
             receive(&mut stream, FAST, &Mutex::new(0)).await.unwrap();
-            stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 30\r\n\r\n").await.unwrap();
+            let head = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n", 30 * piece_len);
+            stream.write_all(head.as_bytes()).await.unwrap();
             for _ in 0..sent {
                 tokio::time::sleep(timeout / 15).await;
-                stream.write_all(b"x").await.unwrap();
+                let _ = stream.write_all(&vec![7; piece_len]).await;
             }
             std::future::pending::<()>().await;
         });
 
         let store = server_at(&url, "slow", Duration::from_secs(60));
         let read = bucket::within(&store, timeout, store.get("catalog")).await;
-        assert_eq!(read.ok(), arrives.then(|| Ok("x".repeat(30).into())));
+        assert_eq!(read.ok(), arrives.then(|| Ok(vec![7; 30 * piece_len].into())));
     }
 }
 
