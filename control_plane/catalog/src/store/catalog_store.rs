@@ -52,6 +52,7 @@ use std::collections::BTreeSet;
 use std::fs::OpenOptions;
 use std::io::Write as _;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -95,6 +96,9 @@ pub struct CatalogStore {
     /// The newest catalog that was read or written, `None` before the cluster has data, or why it
     /// cannot be read. There is no reason before the first attempt.
     current: RwLock<Result<Option<Arc<CatalogFile>>, Option<Message>>>,
+    /// An attempt to read it has failed before the first one that succeeded. Whoever has dealt with
+    /// the consequences clears this.
+    pub was_unreadable: AtomicBool,
     /// What readers get for as long as the catalog has never been read.
     fallback: parking_lot::Mutex<Option<Arc<Catalog>>>,
     /// Signals each change of `current`.
@@ -168,6 +172,7 @@ impl CatalogStore {
             tenant_id,
             version_file: version_file.into(),
             current,
+            was_unreadable: AtomicBool::new(false),
             fallback: parking_lot::Mutex::default(),
             changed: watch::Sender::default(),
             writer: Mutex::default(),
@@ -309,6 +314,7 @@ impl CatalogStore {
             && let Err(trouble) = &mut *self.current.write().await
         {
             *trouble = Some(error.to_message());
+            self.was_unreadable.store(true, Relaxed);
         }
         outcome
     }
@@ -381,11 +387,6 @@ impl CatalogStore {
     /// Why there is no catalog, if it cannot be read.
     pub async fn trouble(&self) -> Option<Message> {
         Some(self.current.read().await.clone().err()?.unwrap_or_else(|| UNREAD.into()))
-    }
-
-    /// Whether there have been attempts to read the catalog, and all have failed.
-    pub async fn is_unreadable(&self) -> bool {
-        matches!(&*self.current.read().await, Err(Some(_)))
     }
 
     /// The catalog as of now; an error before the cluster has data.

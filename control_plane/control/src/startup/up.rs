@@ -57,7 +57,9 @@ async fn start_storage(state: &SharedState) -> Result<(), ApiError> {
     let (_quorum, projects) = state.locks.all().await;
     following::read_now(state).await?;
     // That may have stopped the pageservers.
-    storage_roles::start_all(state, &storage_roles::all(state)).await?;
+    let mut pageservers = storage_roles::all(state);
+    pageservers.retain(|role| !role.is_safekeeper());
+    storage_roles::start_all(state, &pageservers).await?;
 
     retention_settings::adopt_from_file(state).await?;
     protect_objects(state);

@@ -142,10 +142,8 @@ async fn read(state: &SharedState, what: Read) -> anyhow::Result<()> {
         if is_poll { node.roster.refresh_if_changed().await } else { node.roster.refresh().await }
     };
     let reading_catalog = async {
-        if state.catalog.trouble().await.is_some() {
-            storage_roles::refresh_catalog(state).await?;
-        } else if state.catalog.has_unsettled_change() {
-            // The node that has put it may not be in control any more.
+        // The node that has put an unsettled change may not be in control any more.
+        if state.catalog.trouble().await.is_some() || state.catalog.has_unsettled_change() {
             state.catalog.refresh().await?;
         } else if what == Read::Everything {
             bucket::within(store, 2 * STORE_TIMEOUT, state.catalog.catch_up()).await??;
@@ -166,7 +164,7 @@ async fn read(state: &SharedState, what: Read) -> anyhow::Result<()> {
 /// roster up to date with its files.
 async fn read_everything(state: &SharedState) -> Result<(), ApiError> {
     let _reading = state.process_lock("reading").lock_owned().await;
-    storage_roles::refresh_catalog(state).await?;
+    state.catalog.refresh().await?;
 
     let unavailable =
         |error| ApiError::unavailable(ErrorCode::ObjectStore, catalog::message_of(&error));

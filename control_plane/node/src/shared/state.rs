@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use bucket::{Bucket, BucketError};
@@ -69,8 +68,6 @@ pub struct SharedState {
     pub source_positions: SharedQuestions<Result<Identity, String>>,
     /// This node's own certificate for clients.
     pub made_certificate: Mutex<MadeCertificate>,
-    /// Its pageservers have run while the catalog was unreadable, and are yet to be restarted.
-    pub has_stale_pageservers: AtomicBool,
 
     process_locks: NamedLocks,
 }
@@ -103,7 +100,6 @@ impl SharedState {
             followers: Mutex::default(),
             source_positions: SharedQuestions::default(),
             made_certificate: Mutex::default(),
-            has_stale_pageservers: AtomicBool::new(false),
             process_locks: NamedLocks::default(),
         }
     }

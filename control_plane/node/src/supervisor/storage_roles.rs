@@ -48,7 +48,8 @@ impl StorageRole {
         }
     }
 
-    fn is_safekeeper(&self) -> bool {
+    /// Whether it is a safekeeper, and not a pageserver.
+    pub fn is_safekeeper(&self) -> bool {
         matches!(self, StorageRole::Safekeeper(_))
     }
 
@@ -259,24 +260,20 @@ async fn await_answer(state: &SharedState, role: &StorageRole) -> anyhow::Result
     }
 }
 
-/// Reads the catalog again. [`stop_stale_pageservers`] must follow the next read that succeeds.
-pub async fn refresh_catalog(state: &SharedState) -> Result<(), ApiError> {
-    // First, since a refresh may fail or be given up after it has made the catalog readable.
-    state.has_stale_pageservers.fetch_or(state.catalog.is_unreadable().await, Relaxed);
-    state.catalog.refresh().await
-}
-
+/// Follows each read of the catalog that succeeds.
+///
 /// If the catalog could not be read before, the object store was unreachable or was the wrong one,
-/// and the pageservers found none of their timelines there. Stops them then, so that they start
-/// afresh.
+/// and the pageservers may have found none of their timelines there. Then they are stopped, so that
+/// they start afresh.
 pub async fn stop_stale_pageservers(state: &SharedState) -> Result<(), ApiError> {
     let _stopping = state.process_lock("stale pageservers").lock_owned().await;
-    if state.has_stale_pageservers.load(Relaxed) {
+    if state.catalog.was_unreadable.load(Relaxed) {
+        tracing::info!("the catalog has become readable: restarting the pageservers of this node");
         let processes = state.processes.clone();
         let ids = running_pageservers(state);
         blocking::run(move || ids.iter().try_for_each(|id| processes.stop(id, STOP_TIMEOUT)))
             .await?;
-        state.has_stale_pageservers.store(false, Relaxed);
+        state.catalog.was_unreadable.store(false, Relaxed);
     }
     Ok(())
 }
