@@ -125,7 +125,10 @@ impl App {
             proxy.sessions.is_standalone.store(settings.is_standalone, Ordering::Relaxed);
             // The node has tried the certificate.
             let tls = settings.certificate.as_ref().map(|own| Tls::new(own, POSTGRES_PROTOCOL));
-            *proxy.current.lock() = Arc::new(Current { tls: tls.and_then(Result::ok), settings });
+            // A node that has restarted has none until it has read the catalog. Clients that
+            // require TLS could then not even be told why they are refused.
+            let tls = tls.and_then(Result::ok).or_else(|| proxy.current().tls.clone());
+            *proxy.current.lock() = Arc::new(Current { tls, settings });
         }
 
         let wanted = proxy.current().settings.listen.clone();

@@ -431,7 +431,7 @@ fn assess_disk(dir: &Path, disk: DiskSpace, free_files: Option<u64>) -> Outcome 
         Some(files) if files < FREE_FILES_MIN => {
             Outcome::Trouble(format!("only {files} inodes are free in {dir}: delete files there"))
         }
-        _ => Outcome::Ok(format!("{} GiB free", disk.free >> 30)),
+        _ => Outcome::Ok(format!("{:.1} GiB free", (disk.free >> 20) as f64 / 1024.0)),
     }
 }
 

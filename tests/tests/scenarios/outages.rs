@@ -51,7 +51,7 @@ fn all_nodes_restart_and_serve_while_the_store_is_away() {
 }
 
 #[test]
-fn an_interrupted_first_read_of_the_catalog_still_restarts_the_pageserver() {
+fn a_single_machine_that_restarts_without_the_store_says_so_and_recovers_by_itself() {
     let store = FarStore::start("127.0.0.1", Distance::default());
     let refuse = |words| store.set_distance(Distance { refuses: words, ..Distance::default() });
     let cluster = store.start_cluster(&[]);
@@ -61,10 +61,17 @@ fn an_interrupted_first_read_of_the_catalog_still_restarts_the_pageserver() {
     let status = || cluster.output(&["status", "--json"]).stdout;
     let is_unreadable = || String::from_utf8_lossy(&status()).contains("catalog cannot be read");
 
+    let way = cluster.way("main").with("sslmode=require");
+    assert_eq!(way.sql("TABLE t"), "7");
+
     refuse(Some(&[]));
     cluster.crash("control-plane");
     eventually("a read has failed", is_unreadable);
-    // That put follows each read of the catalog.
+    assert!(cluster.problems().contains("no new client gets through its proxy"));
+    // The client is held, and not told that the server lacks TLS.
+    way.with("connect_timeout=3").is_refused_with("timeout expired");
+
+    // That put follows each read of the catalog. Its failure must not skip the restart.
     refuse(Some(&["PUT", "/format/"]));
     eventually("only the put has failed", || !is_unreadable());
     assert_ne!(cluster.problems(), "[]");
@@ -72,5 +79,5 @@ fn an_interrupted_first_read_of_the_catalog_still_restarts_the_pageserver() {
 
     eventually("it is restarted", || pid().is_some_and(|pid| pid != first));
     eventually("the outage has ended", || cluster.problems() == "[]");
-    assert_eq!(cluster.sql("main", "TABLE t"), "7");
+    assert_eq!(way.sql("TABLE t"), "7");
 }

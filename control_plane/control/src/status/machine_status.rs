@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use bucket::outage::Cause;
 use catalog::Catalog;
 use catalog::roles::{CONTROL_PLANE, EndpointKind, Role};
 use futures::future::join_all;
@@ -72,14 +73,7 @@ pub async fn collect(state: &SharedState) -> MachineStatus {
     check_stopped_computes(state, &mut notices);
     check_seals(state, &mut findings);
 
-    if let Some(reason) = state.catalog.trouble().await {
-        let effect = match state.catalog.get().await {
-            Ok(_) => "this node works with its local copy",
-            Err(_) => "no endpoint starts",
-        };
-        let message = format!("{reason}. Until then {effect}, and no branch is made");
-        findings.add(CONTROL_PLANE, ProblemCode::CatalogUnreadable, "", reason.explain(message));
-    }
+    check_catalog(state, &mut findings).await;
     if let Some(change) = state.catalog.unsettled_change() {
         let message = format!(
             "{change} is not confirmed by the object store, and may still be carried out when \
@@ -344,6 +338,23 @@ fn check_stopped_computes(state: &SharedState, notices: &mut Findings) {
             notices.add(&id, ProblemCode::UnloggedEmptied, "", message);
         }
     }
+}
+
+/// Reports a catalog that this node has not read since its start.
+async fn check_catalog(state: &SharedState, findings: &mut Findings) {
+    const EFFECT: &str = "no endpoint starts, no branch is made, and no new client gets through \
+                          its proxy";
+    let Some(reason) = state.catalog.trouble().await else { return };
+    let message = if state.catalog.get().await.is_ok() {
+        let effect = "this node works with its local copy, and no branch is made";
+        reason.explain(format!("{reason}. Until then {effect}"))
+    } else if reason.cause.as_deref().and_then(Cause::of).is_some() {
+        // With its cause, it would be merged into the outage, which otherwise lets clients in.
+        format!("the catalog has not been read since the start. Until then {EFFECT}").into()
+    } else {
+        reason.explain(format!("{reason}. Until then {EFFECT}"))
+    };
+    findings.add(CONTROL_PLANE, ProblemCode::CatalogUnreadable, "", message);
 }
 
 /// Reports stopped endpoints whose unlogged tables take more than the whole budget.

@@ -38,7 +38,8 @@ async fn find(state: &SharedState, id: &str) -> Result<Named, Refusal> {
         state.update_view().await;
     }
 
-    let no_catalog = || Refusal::temporary("this node has not read the catalog");
+    let no_catalog =
+        || Refusal::temporary("this node has not read the catalog from the object store");
     let catalog = state.node.subscribe().borrow().catalog.clone().ok_or_else(no_catalog)?;
     let unknown = || {
         let hint = "Its branch may have been deleted: 'varve endpoint list' shows all ids";
