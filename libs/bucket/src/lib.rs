@@ -181,7 +181,7 @@ pub async fn open(url: &str) -> Result<Arc<dyn Bucket>, BucketError> {
 const REQUESTS_IN_A_ROW: u32 = 16;
 
 /// Gives up on `work`, which waits for `bucket`, after `timeout`. A put may still land after that.
-/// A store that answers slowly gets more time, and the time in which objects arrive does not count.
+/// A store that answers slowly gets more time, and so do objects that arrive at a useful rate.
 pub async fn within<T>(
     bucket: &dyn Bucket,
     timeout: Duration,

@@ -52,13 +52,29 @@ pub(crate) fn note_answer(waited: Duration) {
     }
 }
 
-/// Notes that the next `len` bytes of an object have taken this long. A trickle counts only in
-/// part, so that it ends as an outage.
+/// An object that is arriving. Its time is added to [`DOWNLOAD_TIME`].
 #[cfg(feature = "s3")]
-pub(crate) fn note_piece(len: usize, waited: Duration) {
+pub(crate) struct Download {
+    began: Instant,
+    counted: Duration,
+}
+
+#[cfg(feature = "s3")]
+impl Download {
+    /// The time of a slower one counts only in part, so that a trickle ends as an outage.
     const BYTES_PER_SECOND_MIN: f64 = 16384.0;
-    let waited = waited.min(Duration::from_secs_f64(len as f64 / BYTES_PER_SECOND_MIN));
-    let _ = DOWNLOAD_TIME.try_with(|time| time.set(time.get() + waited));
+
+    pub(crate) fn begin() -> Download {
+        Download { began: Instant::now(), counted: Duration::ZERO }
+    }
+
+    /// Notes that it has `len` bytes by now.
+    pub(crate) fn note(&mut self, len: usize) {
+        let longest = Duration::from_secs_f64(len as f64 / Self::BYTES_PER_SECOND_MIN);
+        let more = self.began.elapsed().min(longest).saturating_sub(self.counted);
+        self.counted += more;
+        let _ = DOWNLOAD_TIME.try_with(|time| time.set(time.get() + more));
+    }
 }
 
 /// How long the store has lately taken to begin an answer, counted from the end of the request.

@@ -8,7 +8,7 @@ pub(crate) mod http;
 mod observer;
 
 use std::ops::Range;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use aws_config::SdkConfig;
@@ -147,11 +147,10 @@ impl S3 {
         // Copying each piece as it comes lets the connection use its buffer again.
         let mut bytes = Vec::with_capacity(len as usize);
         let failed = |error| errors::of_transport(&self.address(), &error).counted();
-        let mut last_at = Instant::now();
+        let mut download = crate::requests::Download::begin();
         while let Some(piece) = object.body.try_next().await.map_err(failed)? {
             bytes.extend_from_slice(&piece);
-            let waited = std::mem::replace(&mut last_at, Instant::now()).elapsed();
-            crate::requests::note_piece(piece.len(), waited);
+            download.note(bytes.len());
         }
         Ok(bytes.into())
     }
