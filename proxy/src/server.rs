@@ -115,18 +115,19 @@ async fn serve(config: Config, shutdown: CancellationToken) -> anyhow::Result<()
 }
 
 impl App {
-    /// Applies the node's settings. While the node does not answer, the last ones stay.
+    /// Applies the node's settings. The last ones stay while the node does not answer, or has
+    /// restarted and not read the catalog. Clients are then held, and learn the true reason.
     async fn follow_node(&self) {
         let _turn = self.refreshing.lock().await;
         let proxy = &self.proxy;
         if let Ok(settings) = proxy.node.get::<Settings>("/v1/settings").await
             && settings != proxy.current().settings
+            && (settings.has_catalog || !proxy.current().settings.has_catalog)
         {
             proxy.sessions.is_standalone.store(settings.is_standalone, Ordering::Relaxed);
             // The node has tried the certificate.
             let tls = settings.certificate.as_ref().map(|own| Tls::new(own, POSTGRES_PROTOCOL));
-            // A node that has restarted has none until it has read the catalog. Clients that
-            // require TLS could then not even be told why they are refused.
+            // A node that has restarted makes its certificate after it has read the catalog.
             let tls = tls.and_then(Result::ok).or_else(|| proxy.current().tls.clone());
             *proxy.current.lock() = Arc::new(Current { tls, settings });
         }

@@ -205,7 +205,8 @@ problem_codes! {
             "a command has failed, and its change may still be carried out",
             "bring the store back, then check `varve branch list`";
         CatalogUnreadable = "catalog-unreadable":
-            "the catalog cannot be read, so no endpoint starts and no branch can be created",
+            "a node has not read the catalog since its start, so no branch can be created. Without \
+             a local copy, no endpoint starts either, and its proxy lets no new client in",
             "check the [object store](operate.md#the-object-store-is-unreachable)";
         ArchiveBehind = "archive-behind":
             "committed WAL is not in the object store yet",

@@ -61,14 +61,16 @@ fn a_single_machine_that_restarts_without_the_store_says_so_and_recovers_by_itse
     let status = || cluster.output(&["status", "--json"]).stdout;
     let is_unreadable = || String::from_utf8_lossy(&status()).contains("catalog cannot be read");
 
-    let way = cluster.way("main").with("sslmode=require");
+    cluster.varve(&["domain", "db.example.org"]);
+    let way = cluster.way("main").with("hostaddr=127.0.0.1&sslmode=require");
+    assert!(way.0.contains(".db.example.org:") && !way.0.contains("options"), "{way:?}");
     assert_eq!(way.sql("TABLE t"), "7");
 
     refuse(Some(&[]));
     cluster.crash("control-plane");
     eventually("a read has failed", is_unreadable);
     assert!(cluster.problems().contains("no new client gets through its proxy"));
-    // The client is held, and not told that the server lacks TLS.
+    // The client is held, and not told that TLS is missing, or that it names no endpoint.
     way.with("connect_timeout=3").is_refused_with("timeout expired");
 
     // That put follows each read of the catalog. Its failure must not skip the restart.

@@ -350,7 +350,7 @@ async fn check_catalog(state: &SharedState, findings: &mut Findings) {
         reason.explain(format!("{reason}. Until then {effect}"))
     } else if reason.cause.as_deref().and_then(Cause::of).is_some() {
         // With its cause, it would be merged into the outage, which otherwise lets clients in.
-        format!("the catalog has not been read since the start. Until then {EFFECT}").into()
+        format!("it has not read the catalog. Until the object store is back, {EFFECT}").into()
     } else {
         reason.explain(format!("{reason}. Until then {EFFECT}"))
     };

@@ -53,6 +53,7 @@ pub async fn refresh(state: &SharedState) {
 
     let mut side = PublicSide {
         addresses: addresses(state, &settings),
+        has_catalog: catalog.is_some(),
         domain: catalog.and_then(|catalog| catalog.service.domain.clone()),
         certificate: state.node.public_side.borrow().certificate.clone(),
         load_balancers: settings.load_balancers.iter().map(|network| network.0).collect(),

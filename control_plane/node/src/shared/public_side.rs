@@ -11,6 +11,8 @@ pub struct PublicSide {
     /// Where the proxy listens, with the management API at the next port. Connection strings of a
     /// standalone node name the last one.
     pub addresses: Vec<ListenAddress>,
+    /// Whether the node had read the catalog when this was computed.
+    pub has_catalog: bool,
     /// See [`catalog::clients::Service::domain`].
     pub domain: Option<String>,
     /// Absent until the node has the key of the cluster's authority.
