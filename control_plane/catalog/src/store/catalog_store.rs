@@ -96,8 +96,8 @@ pub struct CatalogStore {
     /// The newest catalog that was read or written, `None` before the cluster has data, or why it
     /// cannot be read. There is no reason before the first attempt.
     current: RwLock<Result<Option<Arc<CatalogFile>>, Option<Message>>>,
-    /// An attempt to read it has failed before the first one that succeeded. Whoever has dealt with
-    /// the consequences clears this.
+    /// An attempt to read it has failed before the first one that succeeded. The node clears this
+    /// when it has stopped its pageservers for their restart.
     pub was_unreadable: AtomicBool,
     /// What readers get for as long as the catalog has never been read.
     fallback: parking_lot::Mutex<Option<Arc<Catalog>>>,
