@@ -78,6 +78,7 @@ async fn run(joined: Joined, shutdown: CancellationToken) -> anyhow::Result<()> 
     let node = Arc::new(node);
     prepare_keys(&cluster, &node).await?;
     let state = Arc::new(SharedState::new(cluster, node.clone()));
+    catalog_copy::delete_if_unsafe(&state)?;
 
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let heartbeats = Threads::start("heartbeats", 1)?;
@@ -168,11 +169,11 @@ async fn start_tasks(
         tasks.spawn_on(node.relay.clone().accept_peers(listener, services).boxed(), relay);
         tasks.spawn_on(reports::keep_asking(node.clone()).boxed(), heartbeats);
         tasks.spawn(probes::report_disks(state.clone()).boxed());
-        tasks.spawn(catalog_copy::run(state.clone()).boxed());
         tasks.spawn(following::keep_reporting_delay(state.clone()).boxed());
         tasks.spawn(readiness::run(state.clone()).boxed());
     }
 
+    tasks.spawn(catalog_copy::run(state.clone()).boxed());
     tasks.spawn(following::keep_viewing(state.clone()).boxed());
     tasks.spawn(following::keep_reading(state.clone()).boxed());
     tasks.spawn(signing_keys::run(state.clone()).boxed());

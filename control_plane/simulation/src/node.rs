@@ -137,7 +137,10 @@ impl World {
             node.update_view();
             node.storage.is_empty = node.view.catalog.is_none();
         } else if !has_read && keeps_copy && node.view.catalog.is_none() {
-            let copy = host.catalog.clone().filter(|copy| duties::may_use_copy(&node.view, copy));
+            // No role outlives a simulated node.
+            let is_kept = duties::keeps_copy(&node.view.roster, false);
+            let may_use = |copy: &Arc<_>| is_kept && duties::may_use_copy(&node.view, copy);
+            let copy = host.catalog.clone().filter(may_use);
             node.view.set_desired(node.roster.get(), copy);
         }
         host.has_retired_key &= !has_read;

@@ -51,7 +51,7 @@ fn all_nodes_restart_and_serve_while_the_store_is_away() {
 }
 
 #[test]
-fn a_single_machine_that_restarts_without_the_store_says_so_and_recovers_by_itself() {
+fn a_single_machine_whose_control_plane_restarts_without_the_store_goes_on_serving() {
     let store = FarStore::start("127.0.0.1", Distance::default());
     let refuse = |words| store.set_distance(Distance { refuses: words, ..Distance::default() });
     let cluster = store.start_cluster(&[]);
@@ -66,10 +66,21 @@ fn a_single_machine_that_restarts_without_the_store_says_so_and_recovers_by_itse
     assert!(way.0.contains(".db.example.org:") && !way.0.contains("options"), "{way:?}");
     assert_eq!(way.sql("TABLE t"), "7");
 
+    let copy = cluster.dir.join("catalog.copy");
+    let has_domain = |bytes: Vec<u8>| bytes.windows(14).any(|part| part == b"db.example.org");
+    eventually("the catalog is copied", || std::fs::read(&copy).is_ok_and(has_domain));
     refuse(Some(&[]));
     cluster.crash("control-plane");
     eventually("a read has failed", is_unreadable);
-    assert!(cluster.problems().contains("no new client gets through its proxy"));
+    assert_eq!(way.sql("TABLE t"), "7");
+    cluster.crash("endpoint-main");
+    assert_eq!(way.sql("TABLE t"), "7");
+
+    // The copy is an old one if the node dies just after a change.
+    std::fs::remove_file(&copy).expect("a file");
+    cluster.crash("control-plane");
+    cluster.await_problem("no new client gets through its proxy");
+    assert!(is_unreadable());
     // The client is held, and not told that TLS is missing, or that it names no endpoint.
     way.with("connect_timeout=3").is_refused_with("timeout expired");
 
@@ -82,4 +93,12 @@ fn a_single_machine_that_restarts_without_the_store_says_so_and_recovers_by_itse
     eventually("it is restarted", || pid().is_some_and(|pid| pid != first));
     eventually("the outage has ended", || cluster.problems() == "[]");
     assert_eq!(way.sql("TABLE t"), "7");
+
+    // While the whole cluster is down, it may be restored elsewhere.
+    eventually("the catalog is copied again", || copy.exists());
+    cluster.varve(&["down"]);
+    refuse(Some(&[]));
+    cluster.refused(&["up"]);
+    assert!(!copy.exists());
+    store.set_distance(Distance::default());
 }

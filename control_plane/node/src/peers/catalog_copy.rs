@@ -5,8 +5,7 @@
 //! report. A wrong guess loses no commit, because an old generation deposes no successor (hazard
 //! H-N10). Nothing is ever written to the store on the basis of the copy.
 //!
-//! A standalone node keeps none. Only the store can tell it that the cluster was restored on
-//! another machine meanwhile.
+//! On a standalone node, the copy lasts only while the cluster runs (hazard H-N89).
 //!
 //! # Crash story
 //! The file is replaced as a whole. A crash just after a change leaves an older copy, and the node
@@ -16,18 +15,31 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use catalog::Catalog;
+use catalog::roles::Role;
 use catalog::store::catalog_file::{CatalogFile, Object};
 use planner::host::duties;
 use planner::observed::view::View;
 use tokio::time::{Instant, sleep};
 
 use crate::directory::cluster::CATALOG_COPY_FILE;
+use crate::peers::founding;
+use crate::processes::Process;
 use crate::shared::blocking;
 use crate::shared::state::SharedState;
 
 /// After each write comes a pause that is this many times as long, since a catalog may be large.
 const PAUSE_FACTOR: u32 = 10;
 const PAUSE_MAX: Duration = Duration::from_secs(10);
+
+/// Deletes a copy that must not be used. This comes before the node starts any role, so that a
+/// successor cannot take those for roles that have run all the time.
+pub fn delete_if_unsafe(state: &SharedState) -> anyhow::Result<()> {
+    let is_running = |process: &Process| process.running && process.record.role == Role::Safekeeper;
+    if duties::keeps_copy(&state.node.roster.get(), state.processes.list().iter().any(is_running)) {
+        return Ok(());
+    }
+    founding::remove_if_there(&state.cluster.dir.join(CATALOG_COPY_FILE))
+}
 
 /// Uses the copy if the node starts without the store, and then copies each new catalog.
 pub async fn run(state: Arc<SharedState>) {

@@ -375,7 +375,7 @@ fn with_placements(state: &SharedState, mut branch: Branch, placed_at: u64) -> B
     branch
 }
 
-fn remove_if_there(file: &Path) -> anyhow::Result<()> {
+pub(super) fn remove_if_there(file: &Path) -> anyhow::Result<()> {
     match std::fs::remove_file(file) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
             Err(error).with_context(|| format!("cannot delete {}", file.display()))

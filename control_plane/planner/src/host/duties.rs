@@ -8,6 +8,7 @@ use catalog::Catalog;
 use catalog::branch::Branch;
 use catalog::placement::SeenEndpoint;
 use catalog::roles::EndpointKind;
+use catalog::roster::Roster;
 use types::{NodeId, PageserverId, TimelineId};
 
 use crate::observed::deadlines::Now;
@@ -65,13 +66,20 @@ pub fn others_reach_more(view: &View) -> bool {
     view.reports.keys().any(|id| view.is_cut(view.own_id, *id))
 }
 
+/// Whether a node that starts keeps its copy of the catalog. Only the object store can tell a
+/// standalone one that its cluster was restored elsewhere while it was down. But if its safekeepers
+/// have gone on running, the cluster was not down, and this node knows as much as its predecessor.
+pub fn keeps_copy(roster: &Roster, has_running_safekeeper: bool) -> bool {
+    !roster.is_standalone() || has_running_safekeeper
+}
+
 /// Whether a node that has started without the object store may go by its `copy` of the catalog. It
 /// may have been down for long, so the others must not know better.
 pub fn may_use_copy(view: &View, copy: &Catalog) -> bool {
     let is_newer = |report: &Arc<Report>| {
         report.catalog_version > copy.version || report.roster_version > view.roster.version
     };
-    !view.roster.is_standalone() && view.has_majority() && !view.reports.values().any(is_newer)
+    view.has_majority() && !view.reports.values().any(is_newer)
 }
 
 /// How a pageserver is started.
