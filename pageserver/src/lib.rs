@@ -56,6 +56,7 @@ pub use config::{Config, LAYERS_DIR, Limits, OUTAGE_DIR};
 pub use jobs::scrub::CatalogChecks;
 pub use layers::{OutageCopies, mirror};
 pub use listeners::http::openapi;
+pub use shared::scratch::Scratch;
 
 use jobs::{scrub, watcher};
 use listeners::{http, page_service};

@@ -18,15 +18,17 @@
 //! Numbers are little-endian. A seal that a version cannot read only makes its start a cold one.
 //! "VSL2" takes the place of "VSL1" only if there are extents.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
 use pgformat::Cursor;
 use types::{Lsn, TimelineId};
 
-use crate::chunk::ChunkNumber;
+use crate::chunk::{self, BLOCK, ChunkNumber, bytes_of_block};
 use crate::difference::{Damaged, checked, with_checksum};
-use crate::scratch::{Extent, Stored};
+use crate::ranges::RangeSet;
+use crate::scratch::{Extent, Extents, ScratchId, Stored};
 
 const MAGIC: &[u8; 4] = b"VSL1";
 const MAGIC_WITH_EXTENTS: &[u8; 4] = b"VSL2";
@@ -87,7 +89,61 @@ pub struct UnloggedFile {
     pub extents: Vec<Extent>,
 }
 
+impl UnloggedFile {
+    /// Moves local blocks to the `bytes` of `object`, until that has `goal` bytes or none is left.
+    /// This then describes the file as it is once its remote ranges are holes. The local file has
+    /// `len` bytes, and `read` fills a buffer from an offset in it.
+    ///
+    /// The checksum is not computed anew, so that a block which was damaged here still fails it.
+    pub fn spill<E>(
+        &mut self,
+        (object, bytes): (&Arc<ScratchId>, &mut Vec<u8>),
+        goal: usize,
+        len: u64,
+        mut read: impl FnMut(&mut [u8], u64) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let mut remote = RangeSet::default();
+        self.remote.iter().for_each(|range| remote.insert(range.clone()));
+        let mut extents = Extents(self.extents.clone());
+        let mut sum = self.sum;
+
+        let whole = 0..self.size.min(len) / BLOCK * BLOCK;
+        for number in chunk::chunks_in(&whole) {
+            let blocks = chunk::blocks(number, chunk::covered_halves(number, &whole));
+            let local = Vec::from_iter(blocks.filter(|at| !remote.intersects(bytes_of_block(*at))));
+            if bytes.len() >= goal {
+                break;
+            } else if local.is_empty() {
+                continue;
+            }
+
+            let halves = chunk::halves_of(&local);
+            let mut pages = Vec::new();
+            for range in chunk::ranges(number, halves) {
+                let start = pages.len();
+                pages.resize(start + (range.end - range.start) as usize, 0);
+                read(&mut pages[start..], range.start)?;
+                // A CRC is linear: this is what those bytes add to that of a file of zeros.
+                let own = !crc32c::crc32c_append(!0, &pages[start..]);
+                sum ^= crc32c::crc32c_combine(own, 0, (len - range.end) as usize);
+                remote.insert(range);
+            }
+            extents.add(Extent::of_pages((object, bytes), number, halves, &pages));
+        }
+
+        self.remote = remote.overlap(0..u64::MAX).collect();
+        (self.extents, self.sum) = (extents.0, sum);
+        Ok(())
+    }
+}
+
 impl Seal {
+    /// The scratch objects that it names, each with its length.
+    pub fn objects(&self) -> BTreeMap<ScratchId, u32> {
+        let extents = self.unlogged.iter().flat_map(|file| &file.extents);
+        extents.map(|extent| (*extent.object, extent.object_len)).collect()
+    }
+
     /// The bytes that are stored.
     pub fn encode(&self) -> Vec<u8> {
         let has_extents = self.unlogged.iter().any(|file| !file.extents.is_empty());

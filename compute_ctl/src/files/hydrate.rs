@@ -18,7 +18,7 @@ use crate::{Config, Hydrate};
 
 /// The most that the scratch objects of an endpoint without limits may have. To know what is in
 /// them takes about 200 MiB of memory.
-const SCRATCH_QUOTA: u64 = 1 << 40;
+pub const SCRATCH_QUOTA: u64 = 1 << 40;
 
 /// Creates `directory` at `local`'s PGDATA, in the way that `config` asks for. Returns the mount,
 /// if there is one.

@@ -39,8 +39,6 @@ const STOPPED: &str = "varve/stopped";
 const HELD_BACK: &str = "varve/held-back";
 /// A mark among the files: they are from before a compute that cannot report changes.
 const UNWATCHED: &str = "varve/unwatched";
-/// A mark among the files: a primary of this timeline has made scratch objects.
-const SCRATCH: &str = "varve/scratch";
 
 /// Files with their paths below PGDATA.
 pub type Files = Vec<(String, Bytes)>;
@@ -58,8 +56,6 @@ pub struct Restored {
     pub lost: Vec<LostSlot>,
     /// `ALTER SYSTEM`'s file, if it was kept.
     pub settings: Option<Bytes>,
-    /// The timeline may have scratch objects.
-    pub has_scratch: bool,
 }
 
 impl Restored {
@@ -71,7 +67,6 @@ impl Restored {
             files.push((if is_watched { HELD_BACK } else { UNWATCHED }.into(), Bytes::new()));
         }
         files.extend(self.settings.clone().map(|settings| (AUTO_CONF.to_owned(), settings)));
-        files.extend(scratch_mark(self.has_scratch));
 
         pack(&files)
     }
@@ -180,16 +175,6 @@ pub fn stopped(mut files: Files) -> Files {
 /// `ALTER SYSTEM`'s file, if the pageserver has `kept` it.
 pub fn settings(kept: &Bytes) -> Option<Bytes> {
     unpack(kept).ok()?.into_iter().find(|(path, _)| path == AUTO_CONF).map(|(_, content)| content)
-}
-
-/// The file that says that the timeline may have scratch objects, if it `has_scratch`.
-pub fn scratch_mark(has_scratch: bool) -> Option<(String, Bytes)> {
-    has_scratch.then(|| (SCRATCH.into(), Bytes::new()))
-}
-
-/// Whether the pageserver has `kept` that file.
-pub fn has_scratch(kept: &Bytes) -> bool {
-    unpack(kept).is_ok_and(|files| files.iter().any(|(path, _)| path == SCRATCH))
 }
 
 /// Puts the settings that the pageserver has kept in place of those of the last clean stop.
@@ -304,7 +289,7 @@ pub fn restore(kept: &Bytes, end_lsn: Lsn, is_logical: bool) -> Restored {
 
     let settings =
         files.iter().find(|(path, _)| path == AUTO_CONF).map(|(_, content)| content.clone());
-    let mut restored = Restored { settings, has_scratch: has(SCRATCH), ..Restored::default() };
+    let mut restored = Restored { settings, ..Restored::default() };
     for (path, state) in &files {
         let Some(name) = slot_name(path) else { continue };
         let outcome =

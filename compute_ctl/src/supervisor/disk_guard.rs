@@ -22,7 +22,7 @@ use wire::problems::{ProblemCode, Problems};
 use wire::task::spawn_blocking;
 
 use crate::endpoint::status::Board;
-use crate::files::fuse::reserve_len;
+use crate::files::seal::{self, room_for_start};
 use crate::postgres::local_dir::LocalDir;
 use crate::postgres::sessions;
 
@@ -149,15 +149,20 @@ impl Shortage {
 }
 
 /// Waits until the disk has room for a mount and for its first WAL. A start that failed after it
-/// had taken the files in `seal_dir` would lose the unlogged tables.
+/// had taken the files in `seal_dir` would lose the unlogged tables. The node spills those
+/// meanwhile, but evicts no pages from the seal of a compute that runs.
 pub async fn await_room_for_start(board: &Board, seal_dir: &Path) {
-    let needed = |disk: DiskSpace| disk.reserve() + reserve_len();
-    while let Some(disk) = disk_space(seal_dir).ok().filter(|disk| disk.free < needed(*disk)) {
+    let if_short = || disk_space(seal_dir).ok().filter(|disk| disk.free < room_for_start(*disk));
+    if if_short().is_some() {
+        let pages = seal_dir.join(seal::LOGGED);
+        let _ = spawn_blocking(move || fs::remove_dir_all(pages)).await;
+    }
+    while let Some(disk) = if_short() {
         let message = format!(
-            "the start waits until {} MiB of the disk are free, and {} MiB are. Free space, for \
-             example by stopping other endpoints. Or give up the unlogged tables: stop the \
-             endpoint, and delete {}",
-            needed(disk) >> 20,
+            "the start waits until {} MiB of the disk are free, and {} MiB are. If its unlogged \
+             tables cannot spill, free space, for example by stopping other endpoints. Or give \
+             those tables up: stop the endpoint, and delete {}",
+            room_for_start(disk) >> 20,
             disk.free >> 20,
             seal_dir.display()
         );

@@ -235,7 +235,7 @@ async fn accompany(compute: &Compute, started: &Started, working_set: &mut Optio
             compute, &started.local, &started.page_client, &started.old_wal
         ) => {}
         () = unlogged::keep_noting(compute) => {}
-        () = scratch::collect(compute, &*started.pages, started.has_scratch) => {}
+        () = scratch::collect(compute, &*started.pages) => {}
         () = forget_early_crashes(&compute.config) => {}
         () = check_locale(compute, started) => {}
         () = collations::check(compute, started) => {}
@@ -379,9 +379,9 @@ async fn seal_pages(
 ) -> anyhow::Result<()> {
     let Config { seal_dir, timeline_id, .. } = &compute.config;
     let (Some(mount), Some(dir)) = (&compute.mount, seal_dir.clone()) else { return Ok(()) };
-    let checkpoint_lsn = leader.last_record_lsn();
-    let end_lsn = leader.end_lsn();
-    let writing = seal::write(dir, *timeline_id, mount, control, checkpoint_lsn, end_lsn);
+    let last_record = leader.last_record_lsn()..leader.end_lsn();
+    let term = *leader.term().borrow();
+    let writing = seal::write(dir, *timeline_id, term, mount, control, last_record);
     writing.await.context("its pages could not be sealed")
 }
 

@@ -27,16 +27,15 @@ pub async fn check_sealed(pages: &dyn PageSource, sealed: &mut Sealed) {
     }
 }
 
-/// Deletes the objects that are not needed any more, until the future is dropped. Earlier primaries
-/// have left none unless the timeline `has_scratch`.
-pub async fn collect(compute: &Compute, pages: &dyn PageSource, has_scratch: bool) {
+/// Deletes the objects that are not needed any more, until the future is dropped.
+pub async fn collect(compute: &Compute, pages: &dyn PageSource) {
     if let Some(mount) = &compute.mount {
         mount.collect_scratch().await;
-    } else if has_scratch {
+    } else {
         let before = first_id(pages.term());
         let sweep = ScratchRequest::Sweep { before, needed: Default::default() };
         if let Err(error) = pages.ask_scratch(sweep).await {
-            tracing::warn!(%error, "the scratch objects of earlier computes stay");
+            tracing::info!(%error, "scratch objects of earlier computes may stay");
         }
     }
     pending().await

@@ -72,8 +72,6 @@ pub struct Started {
     pub since: SystemTime,
     /// The pageserver keeps slots or settings of this branch.
     pub has_kept_slots: bool,
-    /// Earlier primaries may have left scratch objects.
-    pub has_scratch: bool,
     /// This is the first start on its project's data.
     pub is_new_project: bool,
     /// This start has detached inherited subscriptions, with WAL that ends here.
@@ -199,7 +197,6 @@ pub async fn start(
         is_new_project: config.ancestors.is_empty()
             && leader.term().borrow().0 == Term::before(Generation(1)).0 + 1,
         has_kept_slots: !snapshot.slots.is_empty(),
-        has_scratch: slots.has_scratch,
         detached_at,
         cleared_at,
         segment_size: boot.segment_size(),
@@ -227,7 +224,7 @@ async fn get_snapshot(
 }
 
 /// What this start can use of the seal. If that has unlogged tables, first waits for room on the
-/// disk: an operator who makes room may delete some of its files.
+/// disk. Meanwhile the node may spill those tables, and an operator may delete them.
 async fn check_seal(
     config: &Config,
     board: &Board,

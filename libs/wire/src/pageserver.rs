@@ -12,8 +12,8 @@ use crate::problems::Problem;
 
 /// The default retention period: seven days.
 pub const HISTORY_SECONDS_DEFAULT: u64 = 7 * 24 * 3600;
-/// A pageserver may apply no WAL for this long although all is well: one that is faster than the
-/// object store waits for the upload of each layer.
+/// A pageserver that is faster than the object store applies no WAL during the upload of each
+/// layer. A longer pause than this counts as a standstill, although a very slow link can cause it.
 pub const INGEST_PAUSE_MAX: Duration = Duration::from_secs(30);
 
 /// `GET /v1/status`: everything that one pageserver holds.

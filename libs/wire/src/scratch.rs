@@ -49,6 +49,12 @@ pub const fn first_id(term: Term) -> u128 {
     (term.0 as u128) << 64
 }
 
+/// The ids that a node may use for the seal of a primary with this term. That primary neither uses
+/// nor deletes them, and each later one may delete them.
+pub const fn ids_of_seal(term: Term) -> Range<u128> {
+    first_id(term) + (1 << 63)..first_id(term) + u64::MAX as u128
+}
+
 /// A list of ids.
 pub fn encode_ids<'a>(ids: impl IntoIterator<Item = &'a u128>) -> Bytes {
     ids.into_iter().flat_map(|id| id.to_be_bytes()).collect()

@@ -93,6 +93,52 @@ fn unlogged_tables_outgrow_the_disk_outlive_a_clean_stop_and_leave_nothing_behin
 }
 
 #[test]
+fn the_tables_of_a_stopped_endpoint_make_room_for_others_and_for_its_own_start() {
+    let short = Short::start();
+    let cluster = &short.cluster;
+    cluster.expect_errors(&["no disk space for more WAL"]);
+    short.sql(&format!("CREATE UNLOGGED TABLE u WITH {}; CREATE INDEX ON u (i)", rows(40_000)));
+    cluster.varve(&["endpoint", "stop"]);
+    assert!(short.objects().is_empty());
+
+    let disk = || wire::cache::disk_space(&cluster.dir).expect("a disk");
+    let fill = |name: &str, free: u64| {
+        let mut filling = Command::new("fallocate");
+        filling.args(["-l", &(disk().free - free).to_string()]);
+        assert!(filling.arg(cluster.dir.with_file_name(name)).status().expect("it runs").success());
+    };
+    fill("first", 3 * disk().reserve());
+    eventually("the disk has room again", || disk().room_for_caches(0) > 0);
+    eventually("the status shows why", || {
+        let status = cluster.json(&["status"]);
+        let mut caches = status["caches"].as_array().into_iter().flatten();
+        caches.any(|cache| cache["spilled_bytes"].as_u64() > Some(64 * MIB))
+    });
+
+    // The store refuses further objects until the start waits.
+    let folder = short.objects()[0].parent().expect("a folder").to_owned();
+    let aside = short.store.path().join("aside");
+    std::fs::rename(&folder, &aside).expect("a folder");
+    std::fs::write(&folder, "").expect("a file");
+    fill("second", disk().reserve() + 16 * MIB);
+    std::thread::scope(|scope| {
+        let start = scope.spawn(|| cluster.varve(&["endpoint", "start"]));
+        cluster.await_problem("the start waits until");
+        cluster.await_problem("cannot spill the unlogged tables");
+        std::fs::remove_file(&folder).expect("a file");
+        std::fs::rename(&aside, &folder).expect("a folder");
+        start.join().expect("it starts");
+    });
+    std::fs::remove_file(cluster.dir.with_file_name("second")).expect("a file");
+    assert_eq!(short.sql(WHOLE), "40000");
+    postgres_tool("pg_amcheck", &["--heapallindexed", "--install-missing", &cluster.url("main")]);
+
+    cluster.crash(MAIN);
+    assert_eq!(short.sql(WHOLE), "0");
+    eventually("nothing is left", || short.objects().is_empty());
+}
+
+#[test]
 fn temporary_tables_spill_and_their_objects_go_after_a_crash_or_a_restore() {
     let short = Short::start();
     leave(&short.cluster, 48);

@@ -254,7 +254,9 @@ fn a_new_branch_fetches_what_its_parent_has_used_and_old_seals_make_room() {
     cluster.varve(&["endpoint", "stop"]);
     // Pages that were only fetched ahead do not displace a seal of the last minutes.
     let long_ago = std::time::SystemTime::now() - Duration::from_secs(3600);
-    std::fs::File::open(seal).and_then(|dir| dir.set_modified(long_ago)).expect("a seal");
+    for dir in [seal.join("unlogged"), seal] {
+        std::fs::File::open(dir).and_then(|dir| dir.set_modified(long_ago)).expect("a seal");
+    }
 
     cluster.varve(&["branch", "create", "dev"]);
     cluster.varve(&["endpoint", "start", "dev"]);

@@ -7,7 +7,6 @@
 
 use std::ffi::OsStr;
 use std::io;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -40,8 +39,6 @@ pub struct KeptFiles {
     /// The same after a clean stop, once nothing is left to store.
     stopped: OnceLock<Bytes>,
     settings: parking_lot::Mutex<Settings>,
-    /// The files have the mark that the timeline may have scratch objects.
-    has_scratch: AtomicBool,
     problems: Problems,
 }
 
@@ -73,7 +70,6 @@ impl KeptFiles {
             files,
             health,
             pages,
-            has_scratch: slots::has_scratch(&kept).into(),
             kept: Mutex::new(kept),
             stopped: OnceLock::new(),
             settings: parking_lot::Mutex::new(settings),
@@ -136,17 +132,6 @@ impl KeptFiles {
     pub async fn keep_users_settings(&self) {
         self.settings().may_be_users = true;
         self.keep_settings().await;
-    }
-
-    /// Whether the timeline may have scratch objects.
-    pub fn has_scratch(&self) -> bool {
-        self.has_scratch.load(Relaxed)
-    }
-
-    /// Lets all later computes know that it may.
-    pub async fn note_scratch(&self) {
-        self.has_scratch.store(true, Relaxed);
-        self.keep_all(|files| files).await;
     }
 
     /// Has the pageserver keep everything as it is after a clean stop, when all WAL is committed.
@@ -220,7 +205,6 @@ impl KeptFiles {
         let mut files =
             slots::held_back(slots::collect(list, |path| self.files.read_small_file(path))?);
         files.extend(self.settings().kept.clone().map(|settings| (AUTO_CONF.to_owned(), settings)));
-        files.extend(slots::scratch_mark(self.has_scratch()));
         Ok(files)
     }
 }

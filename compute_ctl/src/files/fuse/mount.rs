@@ -165,9 +165,9 @@ fn mount_blocking(
     reader.warm_up(&files, &sizes);
     let problems = options.problems.clone();
     let backpressure = options.backpressure.clone();
-    let spiller = kept.clone().map(|kept| {
-        Spiller::new(files.clone(), store.clone(), health.clone(), kept, options.scratch_quota)
-    });
+    let spiller = kept
+        .is_some()
+        .then(|| Spiller::new(files.clone(), store.clone(), health.clone(), options.scratch_quota));
     let evictor =
         Evictor::new(files.clone(), store.clone(), health.clone(), problems, backpressure, spiller);
     let evictor = Arc::new(evictor);

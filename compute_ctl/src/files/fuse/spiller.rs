@@ -3,9 +3,8 @@
 //!
 //! # Crash story
 //! A page leaves the disk only after its object is stored. After a crash no object is needed:
-//! logged pages come from the pageserver, and unlogged tables are emptied. Before the first object,
-//! a mark is stored with the replication slots. Each later primary finds that, and deletes all
-//! objects that it has not got from a seal. It does so twice, since a put may arrive late.
+//! logged pages come from the pageserver, and unlogged tables are emptied. Each primary deletes all
+//! earlier objects that it has not got from a seal. It does so twice, since a put may arrive late.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,7 +20,6 @@ use wire::task::spawn_blocking;
 
 use super::files::Files;
 use super::health::Health;
-use super::kept_files::KeptFiles;
 use super::mounted_file::{MountedFile, ReadError};
 use super::store::Store;
 
@@ -52,7 +50,6 @@ pub struct Spiller {
     files: Arc<Files>,
     store: Arc<Store>,
     health: Arc<Health>,
-    kept: Arc<KeptFiles>,
     /// The most bytes that the objects may have.
     quota: u64,
     state: Mutex<State>,
@@ -69,15 +66,9 @@ struct State {
 
 impl Spiller {
     /// Spills nothing before [`Spiller::run`].
-    pub fn new(
-        files: Arc<Files>,
-        store: Arc<Store>,
-        health: Arc<Health>,
-        kept: Arc<KeptFiles>,
-        quota: u64,
-    ) -> Spiller {
+    pub fn new(files: Arc<Files>, store: Arc<Store>, health: Arc<Health>, quota: u64) -> Spiller {
         let (state, has_wanted) = Default::default();
-        Spiller { files, store, health, kept, quota, state, has_wanted }
+        Spiller { files, store, health, quota, state, has_wanted }
     }
 
     /// Has these chunks spilled, in place of those that still wait.
@@ -123,12 +114,6 @@ impl Spiller {
     }
 
     async fn spill(&self, victims: Vec<Victim>) -> anyhow::Result<()> {
-        if !self.kept.has_scratch() {
-            // The mark cannot be given up once it is on its way, and checkpoints wait for it. So
-            // the store has to answer first.
-            timeout(TIMEOUT, self.store.scratch.sweep()).await.context(NO_ANSWER)??;
-            self.kept.note_scratch().await;
-        }
         let puts = stream::iter(in_objects(victims)).map(|victims| self.put(victims));
         puts.buffer_unordered(PUTS_MAX).try_collect().await
     }
@@ -175,8 +160,8 @@ impl Spiller {
     pub async fn keep_collecting(&self) {
         let scratch = &self.store.scratch;
         // When the objects of earlier computes are to be deleted, the last time first.
-        let times = [LATE_PUT_TIME, Duration::ZERO].map(|delay| Instant::now() + delay);
-        let mut due = if self.kept.has_scratch() { times.to_vec() } else { Vec::new() };
+        let times = [LATE_PUT_TIME, COLLECT_INTERVAL].map(|delay| Instant::now() + delay);
+        let mut due = times.to_vec();
         loop {
             let is_due = due.last().is_some_and(|time| *time <= Instant::now());
             let round = async {

@@ -375,8 +375,8 @@ fn check_seals(state: &SharedState, findings: &mut Findings) {
                     "They are kept for a recovery of its project: 'varve project delete {name} \
                      --now' frees them, and deletes the project for good"
                 ),
-                None => "They can spill only while it runs. Start it, and drop them if you can, \
-                         or give the node more disk and raise cache_mib"
+                None => "They spill once the disk is short. Start it and drop them if you can, \
+                         or raise cache_mib"
                     .into(),
             };
             let message = format!(

@@ -9,6 +9,7 @@
 //! the original may be using. So each directory below `/var/tmp` has a checksum of its cluster's
 //! directory in its name, and [`is_own`] tells them apart.
 
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
@@ -162,6 +163,19 @@ fn is_in_use(dir: &Path) -> bool {
     processes.flatten().any(|process| {
         std::fs::read_link(process.path().join("cwd")).is_ok_and(|cwd| cwd.starts_with(dir))
     })
+}
+
+/// The space that the files in `dir` take.
+pub fn space_of(dir: &Path) -> u64 {
+    files_in(dir).iter().map(|(bytes, _)| bytes).sum()
+}
+
+/// The files in `dir`, each with the space that it takes.
+pub fn files_in(dir: &Path) -> Vec<(u64, PathBuf)> {
+    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    entries
+        .filter_map(|entry| Some((entry.metadata().ok()?.blocks() * 512, entry.path())))
+        .collect()
 }
 
 #[cfg(test)]

@@ -7,7 +7,6 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -19,13 +18,13 @@ use planner::host::duties;
 use planner::observed::view::View;
 use wire::cache::{CacheShare, CacheStatus, ProcessCache, disk_space};
 
-use crate::directory::local_dirs;
+use crate::directory::local_dirs::{self, files_in, space_of};
 use crate::processes::ProcessRecord;
 use crate::processes::api_client::ApiClient;
 use crate::shared::blocking;
 use crate::shared::state::SharedState;
-use crate::supervisor::peer_cache;
 use crate::supervisor::successor::{self, AllCopies, Copies};
+use crate::supervisor::{peer_cache, seal_spilling};
 
 /// The interval between rounds, and the time that a process has for its answer.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -35,10 +34,14 @@ const INTERVAL: Duration = Duration::from_secs(1);
 struct Seal {
     dir: PathBuf,
     sealed_at: SystemTime,
+    /// Spilling changes it later.
+    changed_at: SystemTime,
     /// The space of the files that may be deleted.
     pages: u64,
-    /// The space of its unlogged tables, which stay.
+    /// The space of its unlogged tables, which stay unless they spill.
     unlogged: u64,
+    /// The bytes of their scratch objects.
+    spilled: u64,
 }
 
 /// What one round has learned, by the ids of processes.
@@ -53,6 +56,7 @@ pub async fn run(state: Arc<SharedState>) {
     let copies = Arc::default();
     tokio::join!(
         keep_sharing(&state, &copies),
+        seal_spilling::run(&state),
         successor::run(&state, &copies),
         peer_cache::run(&state, &copies)
     );
@@ -146,19 +150,25 @@ fn find_seals(endpoints: &Path, view: &View, caches: &Caches) -> BTreeMap<String
             return None;
         }
 
-        let sealed_at = dir.metadata().ok()?.modified().ok()?;
-        let known = caches.seals.get(&id).filter(|seal| seal.sealed_at == sealed_at).cloned();
-        let space = |part| files_in(&dir.join(part)).iter().map(|(bytes, _)| bytes).sum();
-        let seal = known.unwrap_or_else(|| Seal {
-            pages: space(compute_ctl::SEALED_PAGES),
-            unlogged: space(compute_ctl::SEALED_UNLOGGED_TABLES),
-            dir: dir.clone(),
-            sealed_at,
-        });
-        Some((id, seal))
+        let changed_at = dir.metadata().ok()?.modified().ok()?;
+        let known = caches.seals.get(&id).filter(|seal| seal.changed_at == changed_at).cloned();
+        Some((id, known.unwrap_or_else(|| measure(dir, changed_at))))
     };
     let entries = fs::read_dir(endpoints.join(local_dirs::SEALS)).into_iter().flatten().flatten();
     entries.filter_map(seal).collect()
+}
+
+fn measure(dir: PathBuf, changed_at: SystemTime) -> Seal {
+    let tables = dir.join(compute_ctl::SEALED_UNLOGGED_TABLES);
+    let has_tables = !files_in(&tables).is_empty();
+    Seal {
+        sealed_at: tables.metadata().and_then(|made| made.modified()).unwrap_or(changed_at),
+        changed_at,
+        pages: space_of(&dir.join(compute_ctl::SEALED_PAGES)),
+        unlogged: space_of(&tables),
+        spilled: if has_tables { compute_ctl::spilled_bytes_of_seal(&dir) } else { 0 },
+        dir,
+    }
 }
 
 /// Makes the seals fit their shares, and returns those of the running processes.
@@ -210,26 +220,19 @@ fn shrink(seal: &mut Seal, bytes: u64) {
     }
 }
 
-/// The files in `dir`, each with the space that it takes.
-fn files_in(dir: &Path) -> Vec<(u64, PathBuf)> {
-    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    entries
-        .filter_map(|entry| Some((entry.metadata().ok()?.blocks() * 512, entry.path())))
-        .collect()
-}
-
 fn describe(caches: &Caches) -> Vec<ProcessCache> {
     let running = caches
         .running
         .iter()
         .map(|(id, status)| (id, true, CacheStatus { by_age: Vec::new(), ..status.clone() }));
     let sealed = caches.seals.iter().map(|(id, seal)| {
-        let bytes = seal.pages + seal.unlogged;
-        (
-            id,
-            false,
-            CacheStatus { bytes, unevictable_bytes: seal.unlogged, ..CacheStatus::default() },
-        )
+        let status = CacheStatus {
+            bytes: seal.pages + seal.unlogged,
+            unevictable_bytes: seal.unlogged,
+            spilled_bytes: (seal.spilled > 0).then_some(seal.spilled),
+            ..CacheStatus::default()
+        };
+        (id, false, status)
     });
 
     let describe = |(id, running, status): (&String, _, _)| ProcessCache {
@@ -238,5 +241,7 @@ fn describe(caches: &Caches) -> Vec<ProcessCache> {
         running,
         status,
     };
-    running.chain(sealed).map(describe).filter(|cache| cache.status.bytes > 0).collect()
+    let has_any =
+        |cache: &ProcessCache| cache.status.bytes > 0 || cache.status.spilled_bytes > Some(0);
+    running.chain(sealed).map(describe).filter(has_any).collect()
 }

@@ -13,6 +13,7 @@ pub mod pageserver_links;
 mod peer_cache;
 pub mod probes;
 pub mod process_start;
+mod seal_spilling;
 pub mod sleep;
 pub mod storage_roles;
 pub mod successor;

@@ -5,6 +5,8 @@
 //! free and split among the running processes. A busy one fills its part, and at the next round its
 //! new bytes displace the oldest of all.
 
+use types::DiskSpace;
+
 /// The part of the budget that is left for growth is one in this many.
 const GROWTH_DIVISOR: u64 = 32;
 
@@ -70,6 +72,19 @@ pub fn shares(budget: u64, caches: &[Usage]) -> Vec<u64> {
     shares
 }
 
+/// How many of the `sealed` bytes of stopped endpoints' unlogged tables are to spill, if all caches
+/// take `total` bytes of the `disk`. They spill only where the disk limits the caches, and keep
+/// half of what it has for those. Nothing stays while it lacks the `room_for_start` of an endpoint.
+pub fn sealed_excess(disk: DiskSpace, total: u64, sealed: u64, room_for_start: u64) -> u64 {
+    if disk.free < room_for_start {
+        sealed
+    } else if disk.room_for_caches(0) < disk.reserve() {
+        sealed.saturating_sub(disk.room_for_caches(total) / 2)
+    } else {
+        0
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -84,6 +99,18 @@ mod tests {
             [cache(true, 0, &[(5, 100)]), cache(true, 0, &[]), cache(false, 0, &[(9, 500)])];
         assert_eq!(shares(1600, &caches), [600, 500, 500]);
         assert!(shares(1600, &[]).is_empty());
+    }
+
+    #[test]
+    fn sealed_tables_yield_half_of_a_short_disk_and_all_of_a_full_one() {
+        // The reserve is 100. What is not free is in the caches, or else another program's.
+        let excess =
+            |free, total, sealed| sealed_excess(DiskSpace { size: 1600, free }, total, sealed, 164);
+        assert_eq!(excess(500, 1100, 1100), 0, "the disk has room");
+        assert_eq!(excess(450, 1150, 1000), 400);
+        assert_eq!(excess(300, 1300, 500), 0, "the other caches yield");
+        assert_eq!(excess(200, 150, 100), 100);
+        assert_eq!(excess(160, 1440, 100), 100);
     }
 
     #[test]

@@ -4,9 +4,11 @@
 //! ```text
 //! SEAL_DIR/seal         says what the files are, and where the log ended
 //! SEAL_DIR/next         the same, with the boot record of a start as the end of the log
+//! SEAL_DIR/term         the term of the primary that has left it, in decimal
 //! SEAL_DIR/logged/N     pages of logged relations; the node deletes them to make room
-//! SEAL_DIR/unlogged/N   the files of unlogged relations
+//! SEAL_DIR/unlogged/N   the files of unlogged relations; the node spills them (`spilling`)
 //! ```
+//! The node and a start both lock the directory while they change the seal or rely on its files.
 //!
 //! # After a crash
 //! The seal is written last, and a directory without one is deleted. Files of logged relations are
@@ -17,9 +19,12 @@
 //! unlogged tables, it therefore writes `next` first. The next start makes that the seal if the log
 //! ends there.
 
+pub mod spilling;
+
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
+use std::fs::{self, File};
 use std::io;
+use std::ops::Range;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
@@ -27,7 +32,7 @@ use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use pagefs::{BLOCKS_PER_SEGMENT, Contents, ScratchId, Seal};
 use pgformat::control::ControlFile;
-use types::{BlockNumber, FileTag, Fork, Lsn, TimelineId};
+use types::{BlockNumber, DiskSpace, FileTag, Fork, Lsn, Term, TimelineId};
 use wire::durable_file;
 use wire::pages::Snapshot;
 use wire::task::spawn_blocking;
@@ -38,20 +43,26 @@ use crate::files::fuse::{self, Mounted};
 
 const SEAL: &str = "seal";
 const NEXT: &str = "next";
+const TERM: &str = "term";
 /// The directory in a seal's whose files may be deleted at any time, at the cost of speed.
 pub const LOGGED: &str = "logged";
 /// The directory in a seal's that holds unlogged tables.
 pub const UNLOGGED: &str = "unlogged";
 
+/// The free space that a start with unlogged tables needs, for its mount and its first WAL.
+pub fn room_for_start(disk: DiskSpace) -> u64 {
+    disk.reserve() + fuse::reserve_len()
+}
+
 /// Seals the pages of `mount` in `dir`. Its Postgres has stopped cleanly with the control file
-/// `control`, and the committed log ends at `end_lsn` with the checkpoint at `checkpoint_lsn`.
+/// `control`, and the committed log ends with its `checkpoint`.
 pub async fn write(
     dir: PathBuf,
     timeline_id: TimelineId,
+    term: Term,
     mount: &Mounted,
     control: &ControlFile,
-    checkpoint_lsn: Lsn,
-    end_lsn: Lsn,
+    checkpoint: Range<Lsn>,
 ) -> anyhow::Result<()> {
     let [logged_dir, unlogged_dir] = [LOGGED, UNLOGGED].map(|name| dir.join(name));
     for dir in [&logged_dir, &unlogged_dir] {
@@ -62,8 +73,8 @@ pub async fn write(
     let (logged, unlogged) = mount.seal(&logged_dir, &unlogged_dir).await?;
     let seal = Seal {
         timeline_id,
-        end_lsn,
-        checkpoint_lsn,
+        end_lsn: checkpoint.end,
+        checkpoint_lsn: checkpoint.start,
         checkpoint_time: control.check_point.time,
         unlogged_lsn: control.unlogged_lsn,
         logged,
@@ -72,6 +83,9 @@ pub async fn write(
     };
     let storing = spawn_blocking(move || {
         durable_file::sync_dir(&unlogged_dir)?;
+        if !seal.unlogged.is_empty() {
+            durable_file::replace(&dir, TERM, term.0.to_string().as_bytes())?;
+        }
         durable_file::replace(&dir, SEAL, &seal.encode())?;
         dir.ancestors().skip(1).take(2).try_for_each(durable_file::sync_dir)
     });
@@ -85,6 +99,13 @@ fn read(directory: Option<&Path>, name: &str) -> anyhow::Result<Seal> {
          stop cleanly, ran elsewhere or had no FUSE",
     )?;
     Seal::decode(&bytes).context("the seal of the last stop is damaged")
+}
+
+/// Waits for the lock on a seal's `directory`, which lasts until the result is closed.
+fn lock(directory: &Path) -> io::Result<File> {
+    let opened = File::open(directory)?;
+    opened.lock()?;
+    Ok(opened)
 }
 
 /// Durably removes both descriptions of the files in `directory`.
@@ -122,6 +143,7 @@ pub struct Sealed {
 struct Directory {
     path: Option<PathBuf>,
     is_taken: bool,
+    _lock: Option<File>,
 }
 
 impl Drop for Directory {
@@ -137,6 +159,7 @@ impl Drop for Directory {
 impl Found {
     /// Reads the seal in `directory`, for a log that ends at `end_lsn`. Blocks on the disk.
     pub fn read(directory: Option<PathBuf>, end_lsn: Lsn) -> Found {
+        let _lock = directory.as_deref().map(lock);
         if let Some(dir) = &directory
             && read(Some(dir), NEXT).is_ok_and(|next| next.end_lsn == end_lsn)
         {
@@ -170,9 +193,13 @@ impl Found {
     /// What the seal describes, if that is the state in `snapshot`. Blocks on the disk, and reads
     /// all unlogged relations.
     pub fn check(self, timeline_id: TimelineId, snapshot: &Snapshot) -> Sealed {
-        let Found { seal, directory } = self;
+        let Found { mut seal, directory } = self;
         let path = directory.clone().unwrap_or_default();
-        let directory = Directory { path: directory, is_taken: false };
+        let directory = Directory { path: directory, is_taken: false, _lock: lock(&path).ok() };
+        if seal.as_ref().is_ok_and(|seal| !seal.unlogged.is_empty()) {
+            // The node may have spilled some of them.
+            seal = read(Some(&path), SEAL);
+        }
         match seal.and_then(|seal| check_current(&seal, timeline_id, snapshot).map(|()| seal)) {
             Ok(seal) => Sealed {
                 logged: logged(&seal, &path, snapshot),
@@ -282,7 +309,9 @@ fn unlogged(
         }
 
         let content = directory.join(UNLOGGED).join(index.to_string());
-        let is_intact = fuse::checksum(&content).is_ok_and(|sum| sum == file.sum);
+        let has_its_sum = || fuse::checksum(&content).is_ok_and(|sum| sum == file.sum);
+        // The node may have died before it had freed what it has spilled.
+        let is_intact = has_its_sum() || (spilling::free(&content, file).is_ok() && has_its_sum());
         ensure!(is_intact, "the local copy of {} is damaged or missing", file.path);
         let contents = Contents::with_extents(file.size, &file.remote, &file.extents);
         files.insert(file.path.clone(), WarmFile { content, contents });
