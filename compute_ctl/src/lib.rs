@@ -46,10 +46,10 @@ pub use endpoint::load::read as read_load;
 pub use endpoint::notes::Notes;
 pub use export::export;
 /// Whether computes can fetch pages when they need them.
-pub use files::fuse::{available as fuse_available, try_mount as try_fuse_mount};
+pub use files::fuse::{available as fuse_available, room_for_start, try_mount as try_fuse_mount};
 pub use files::hydrate::SCRATCH_QUOTA;
 pub use files::seal::spilling::{spill as spill_seal, spilled_bytes as spilled_bytes_of_seal};
-pub use files::seal::{LOGGED as SEALED_PAGES, UNLOGGED as SEALED_UNLOGGED_TABLES, room_for_start};
+pub use files::seal::{LOGGED as SEALED_PAGES, UNLOGGED as SEALED_UNLOGGED_TABLES};
 pub use follower::folder::import_folder;
 pub use follower::needs::needs_of;
 pub use launch::cron::adopt as adopt_jobs;

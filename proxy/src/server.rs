@@ -122,7 +122,7 @@ impl App {
         let proxy = &self.proxy;
         if let Ok(settings) = proxy.node.get::<Settings>("/v1/settings").await
             && settings != proxy.current().settings
-            && (settings.has_catalog || !proxy.current().settings.has_catalog)
+            && (!settings.lacks_catalog || proxy.current().settings.domain.is_none())
         {
             proxy.sessions.is_standalone.store(settings.is_standalone, Ordering::Relaxed);
             // The node has tried the certificate.

@@ -11,7 +11,7 @@ use wire::problems::ProblemCode;
 use crate::endpoint::status::Board;
 use crate::files::data_directory::DataDirectory;
 use crate::files::eager;
-use crate::files::fuse::{self, MountError, Mounted};
+use crate::files::fuse::{self, MountError, Mounted, Room};
 use crate::page_client::PageSource;
 use crate::postgres::local_dir::LocalDir;
 use crate::{Config, Hydrate};
@@ -20,23 +20,28 @@ use crate::{Config, Hydrate};
 /// them takes about 200 MiB of memory.
 pub const SCRATCH_QUOTA: u64 = 1 << 40;
 
+/// What only the mount of a primary gets.
+pub struct ForPrimary {
+    /// The state of the replication slots that the pageserver currently stores.
+    pub kept_slots: Bytes,
+    /// Present if the start must not fail for lack of space.
+    pub room: Option<Room>,
+}
+
 /// Creates `directory` at `local`'s PGDATA, in the way that `config` asks for. Returns the mount,
 /// if there is one.
-///
-/// `kept_slots` is the state of the replication slots that the pageserver currently stores, or
-/// `None` if changes to the slots are not to be stored.
 pub async fn hydrate(
     config: &Config,
     board: &Board,
     local: &LocalDir,
     directory: DataDirectory,
     pages: &Arc<dyn PageSource>,
-    kept_slots: Option<Bytes>,
+    primary: Option<ForPrimary>,
 ) -> anyhow::Result<Option<Mounted>> {
     let mounted = if config.hydrate == Hydrate::Eager {
         None
     } else {
-        mount(config, board, local, &directory, pages, kept_slots).await?
+        mount(config, board, local, &directory, pages, primary).await?
     };
     board.update(|status| {
         status.hydrate = Some(if mounted.is_some() { "lazy" } else { "eager" }.into())
@@ -57,7 +62,7 @@ async fn mount(
     local: &LocalDir,
     directory: &DataDirectory,
     pages: &Arc<dyn PageSource>,
-    kept_slots: Option<Bytes>,
+    primary: Option<ForPrimary>,
 ) -> anyhow::Result<Option<Mounted>> {
     let do_without = |reason: String| {
         if config.hydrate == Hydrate::Lazy {
@@ -71,6 +76,7 @@ async fn mount(
         return do_without(reason);
     }
 
+    let (kept_slots, room) = primary.map(|own| (own.kept_slots, own.room)).unzip();
     let options = fuse::Options {
         mountpoint: local.data(),
         cache_dir: local.join("cache"),
@@ -79,6 +85,7 @@ async fn mount(
         uid: local.owner().uid,
         gid: local.owner().gid,
         kept_slots,
+        room: room.flatten(),
         scratch_quota: config.limits.local_disk_bytes.unwrap_or(SCRATCH_QUOTA),
         problems: board.problems.clone(),
     };

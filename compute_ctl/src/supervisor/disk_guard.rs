@@ -15,6 +15,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use anyhow::Context as _;
 use tokio::time::{Instant, sleep};
 use types::DiskSpace;
 use wire::cache::disk_space;
@@ -22,7 +23,8 @@ use wire::problems::{ProblemCode, Problems};
 use wire::task::spawn_blocking;
 
 use crate::endpoint::status::Board;
-use crate::files::seal::{self, room_for_start};
+use crate::files::fuse::{Room, is_full, room_for_start};
+use crate::files::seal;
 use crate::postgres::local_dir::LocalDir;
 use crate::postgres::sessions;
 
@@ -151,13 +153,18 @@ impl Shortage {
 /// Waits until the disk has room for a mount and for its first WAL. A start that failed after it
 /// had taken the files in `seal_dir` would lose the unlogged tables. The node spills those
 /// meanwhile, but evicts no pages from the seal of a compute that runs.
-pub async fn await_room_for_start(board: &Board, seal_dir: &Path) {
-    let if_short = || disk_space(seal_dir).ok().filter(|disk| disk.free < room_for_start(*disk));
-    if if_short().is_some() {
+pub async fn await_room_for_start(board: &Board, seal_dir: &Path) -> anyhow::Result<Room> {
+    let seals = seal_dir.parent().unwrap_or(seal_dir);
+    let room = loop {
+        let directory = seals.to_owned();
+        match spawn_blocking(move || Room::take(&directory)).await? {
+            Err(error) if is_full(&error) => {}
+            room => break room.context("cannot set space aside for the start")?,
+        }
+
         let pages = seal_dir.join(seal::LOGGED);
         let _ = spawn_blocking(move || fs::remove_dir_all(pages)).await;
-    }
-    while let Some(disk) = if_short() {
+        let disk = disk_space(seals)?;
         let message = format!(
             "the start waits until {} MiB of the disk are free, and {} MiB are. If its unlogged \
              tables cannot spill, free space, for example by stopping other endpoints. Or give \
@@ -169,9 +176,10 @@ pub async fn await_room_for_start(board: &Board, seal_dir: &Path) {
         board.update(|status| status.reason = Some(message.clone()));
         board.problems.set(ProblemCode::DiskNearlyFull, "", message);
         sleep(QUIET_INTERVAL).await;
-    }
+    };
     board.update(|status| status.reason = None);
     board.problems.clear(ProblemCode::DiskNearlyFull, "");
+    Ok(room)
 }
 
 /// Guards the disk of the postmaster `pid`, whose WAL segments have `segment_size` bytes. Returns

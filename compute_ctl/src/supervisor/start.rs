@@ -36,8 +36,8 @@ use crate::endpoint::notes::Notes;
 use crate::endpoint::status::Board;
 use crate::files::boot::{self, Boot, Subscriptions};
 use crate::files::data_directory::DataDirectory;
-use crate::files::fuse::Mounted;
-use crate::files::hydrate::hydrate;
+use crate::files::fuse::{Mounted, Room};
+use crate::files::hydrate::{ForPrimary, hydrate};
 use crate::files::seal::{self, Sealed};
 use crate::files::{eager, handover};
 use crate::launch::Launch;
@@ -127,7 +127,7 @@ pub async fn start(
 
     // 3. Boot record
     let notes = Notes::of(config);
-    let mut sealed = check_seal(config, board, found, &snapshot).await?;
+    let (mut sealed, room) = check_seal(config, board, found, &snapshot).await?;
     super::scratch::check_sealed(&*pages, &mut sealed).await;
     unlogged::explain_loss(&notes, &mut sealed);
     has_unlogged.store(sealed.has_unlogged(), Relaxed);
@@ -152,7 +152,8 @@ pub async fn start(
         links,
         launch.configuration(),
     )?;
-    let hydration = Hydration { directory, sealed: &mut sealed, kept_slots: slots.to_keep(true)? };
+    let primary = ForPrimary { kept_slots: slots.to_keep(true)?, room };
+    let hydration = Hydration { directory, sealed: &mut sealed, primary };
     compute.mount = append_and_hydrate(compute, leader, &boot, &local, hydration, &pages).await?;
     take_over_slots(compute, &*pages, &old_wal, &boot, &slots).await?;
     end_seal(compute, sealed, &snapshot);
@@ -230,13 +231,14 @@ async fn check_seal(
     board: &Board,
     found: seal::Found,
     snapshot: &Snapshot,
-) -> anyhow::Result<Sealed> {
+) -> anyhow::Result<(Sealed, Option<Room>)> {
     let timeline_id = config.timeline_id;
     let snapshot = snapshot.clone();
-    if let Some(seal_dir) = found.unlogged_dir(timeline_id, &snapshot) {
-        disk_guard::await_room_for_start(board, seal_dir).await;
-    }
-    Ok(spawn_blocking(move || found.check(timeline_id, &snapshot)).await?)
+    let room = match found.unlogged_dir(timeline_id, &snapshot) {
+        Some(seal_dir) => Some(disk_guard::await_room_for_start(board, seal_dir).await?),
+        None => None,
+    };
+    Ok((spawn_blocking(move || found.check(timeline_id, &snapshot)).await?, room))
 }
 
 /// Says so if unlogged tables were emptied, and deletes the sealed files that were not used.
@@ -277,7 +279,7 @@ async fn prepare_subscriptions(
 struct Hydration<'a> {
     directory: DataDirectory,
     sealed: &'a mut Sealed,
-    kept_slots: Bytes,
+    primary: ForPrimary,
 }
 
 /// Commits the boot record and creates the data directory.
@@ -290,7 +292,7 @@ async fn append_and_hydrate(
     leader: &Leader,
     boot: &Boot,
     local: &LocalDir,
-    Hydration { mut directory, sealed, kept_slots }: Hydration<'_>,
+    Hydration { mut directory, sealed, primary }: Hydration<'_>,
     pages: &Arc<dyn PageSource>,
 ) -> anyhow::Result<Option<Mounted>> {
     let appending = async {
@@ -308,7 +310,7 @@ async fn append_and_hydrate(
     let standby = if is_wanted { config.standby.as_ref() } else { None };
     if standby.is_none() && !sealed.has_unlogged() {
         sealed.take_into(&mut directory).await?;
-        let hydrating = hydrate(config, board, local, directory, pages, Some(kept_slots));
+        let hydrating = hydrate(config, board, local, directory, pages, Some(primary));
         return Ok(tokio::try_join!(appending, hydrating)?.1);
     }
 
@@ -319,7 +321,7 @@ async fn append_and_hydrate(
     }
     sealed.take_into(&mut directory).await?;
     let Some(standby) = standby else {
-        return hydrate(config, board, local, directory, pages, Some(kept_slots)).await;
+        return hydrate(config, board, local, directory, pages, Some(primary)).await;
     };
     let mut taken = handover::ask(config, standby, boot.checkpoint.lsn, boot.checkpoint.end).await;
     match &mut taken {
@@ -327,7 +329,7 @@ async fn append_and_hydrate(
         Err(error) => tracing::warn!("starting without the pages of the standby: {error:#}"),
     }
     board.step(if taken.is_ok() { "pages of the standby" } else { "waiting for the standby" });
-    hydrate(config, board, local, directory, pages, Some(kept_slots)).await
+    hydrate(config, board, local, directory, pages, Some(primary)).await
 }
 
 /// Drops what `pg_stat_statements` has stored on another endpoint. Those statements are not this

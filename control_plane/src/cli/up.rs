@@ -32,7 +32,9 @@ use wire::problems::ProblemCode;
 use crate::cli::connection_string::with_right_password;
 use crate::cli::down::Down;
 use crate::cli::restore::{self, RestoredBranch};
-use crate::cli::{Options, Session, confirm, doctor, duration, print, print_json, waiting, warn};
+use crate::cli::{
+    Options, Session, as_typed, confirm, doctor, duration, print, print_json, waiting, warn,
+};
 
 /// Endpoints that start at the same time.
 const PARALLEL: usize = 8;
@@ -257,7 +259,7 @@ impl Up {
 
         let details = status.problem_details.iter();
         for silent in details.filter(|found| found.problem.code == ProblemCode::NoAnswer) {
-            report(&format!("{}: {}", silent.process, silent.problem.message));
+            report(&format!("{}: {}", as_typed(&silent.process), silent.problem.message));
         }
 
         spinner.set_message("starting Postgres");
@@ -506,7 +508,7 @@ async fn start_endpoints(
         |id: &str| processes_before.iter().any(|old| old.running && old.record.id == id);
     let notices = machine.notices.iter().filter(|found| !ran_before(&found.process));
     for found in ports.chain(notices) {
-        warn(format_args!("{}: {}", found.process, found.problem.message));
+        warn(format_args!("{}: {}", as_typed(&found.process), found.problem.message));
     }
     Ok(main)
 }

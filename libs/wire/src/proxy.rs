@@ -64,9 +64,9 @@ pub struct Settings {
     pub peers: Vec<NodeId>,
     /// No other host can start a successor to a primary of this node.
     pub is_standalone: bool,
-    /// The node has read the catalog. Until then it knows no domain, and makes no certificate.
+    /// The node has not read the catalog, so it knows no domain, and makes no certificate.
     #[serde(default)]
-    pub has_catalog: bool,
+    pub lacks_catalog: bool,
 }
 
 /// A certificate with its key, in PEM.

@@ -127,7 +127,7 @@ impl Scratch {
     }
 
     /// A store that is a folder may be on the very disk that the compute wants to relieve.
-    fn check_room(&self) -> Result<(), ReadError> {
+    pub fn check_room(&self) -> Result<(), ReadError> {
         let address = self.bucket.address();
         let disk = self.bucket.is_local().then(|| disk_space(Path::new(&address)).ok()).flatten();
         if disk.is_some_and(|disk| disk.room_for_caches(0) < 2 * disk.reserve()) {

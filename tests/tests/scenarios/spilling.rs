@@ -43,13 +43,19 @@ impl Short {
     }
 }
 
+/// Makes a file `name` that fills the disk but for `free` bytes.
+fn fill(cluster: &Cluster, name: &str, free: u64) -> PathBuf {
+    let len = wire::cache::disk_space(&cluster.dir).expect("a disk").free - free;
+    let file = cluster.dir.with_file_name(name);
+    let status = Command::new("fallocate").args(["-l", &len.to_string()]).arg(&file).status();
+    assert!(status.expect("fallocate runs").success());
+    file
+}
+
 /// Fills the disk but for `mib` MiB above what caches must leave.
 fn leave(cluster: &Cluster, mib: u64) {
-    let room = wire::cache::disk_space(&cluster.dir).expect("a disk").room_for_caches(0);
-    let mut filling = Command::new("fallocate");
-    filling.args(["-l", &(room - mib * MIB).to_string()]);
-    let status = filling.arg(cluster.dir.with_file_name("ballast")).status();
-    assert!(status.expect("fallocate runs").success());
+    let reserve = wire::cache::disk_space(&cluster.dir).expect("a disk").reserve();
+    fill(cluster, "ballast", 4 * reserve + mib * MIB);
 }
 
 /// Rows of a page each.
@@ -102,12 +108,7 @@ fn the_tables_of_a_stopped_endpoint_make_room_for_others_and_for_its_own_start()
     assert!(short.objects().is_empty());
 
     let disk = || wire::cache::disk_space(&cluster.dir).expect("a disk");
-    let fill = |name: &str, free: u64| {
-        let mut filling = Command::new("fallocate");
-        filling.args(["-l", &(disk().free - free).to_string()]);
-        assert!(filling.arg(cluster.dir.with_file_name(name)).status().expect("it runs").success());
-    };
-    fill("first", 3 * disk().reserve());
+    fill(cluster, "first", 3 * disk().reserve());
     eventually("the disk has room again", || disk().room_for_caches(0) > 0);
     eventually("the status shows why", || {
         let status = cluster.json(&["status"]);
@@ -120,7 +121,7 @@ fn the_tables_of_a_stopped_endpoint_make_room_for_others_and_for_its_own_start()
     let aside = short.store.path().join("aside");
     std::fs::rename(&folder, &aside).expect("a folder");
     std::fs::write(&folder, "").expect("a file");
-    fill("second", disk().reserve() + 16 * MIB);
+    fill(cluster, "second", disk().reserve() + 16 * MIB);
     std::thread::scope(|scope| {
         let start = scope.spawn(|| cluster.varve(&["endpoint", "start"]));
         cluster.await_problem("the start waits until");
@@ -136,6 +137,63 @@ fn the_tables_of_a_stopped_endpoint_make_room_for_others_and_for_its_own_start()
     cluster.crash(MAIN);
     assert_eq!(short.sql(WHOLE), "0");
     eventually("nothing is left", || short.objects().is_empty());
+}
+
+#[test]
+fn starts_that_compete_for_the_last_room_lose_no_unlogged_table() {
+    let short = Short::start();
+    let cluster = &short.cluster;
+    cluster.expect_errors(&["no disk space for more WAL"]);
+    let names = ["a", "b", "c", "d"];
+    for name in names {
+        cluster.varve(&["branch", "create", name]);
+        cluster.sql(name, "CREATE UNLOGGED TABLE u AS SELECT 7");
+        cluster.varve(&["endpoint", "stop", name]);
+    }
+
+    let disk = || wire::cache::disk_space(&cluster.dir).expect("a disk");
+    let ballast = fill(cluster, "ballast", disk().reserve() + 110 * MIB);
+    std::thread::scope(|scope| {
+        for name in names {
+            scope.spawn(move || cluster.varve(&["endpoint", "start", name]));
+        }
+        cluster.await_problem("the start waits until");
+        std::thread::sleep(Duration::from_secs(2));
+        assert!(!disk().is_too_full_for_postgres());
+        std::fs::remove_file(&ballast).expect("a file");
+    });
+    assert_eq!(names.map(|name| cluster.sql(name, "TABLE u")), ["7"; 4]);
+}
+
+#[test]
+fn nothing_spills_from_a_seal_into_an_older_store() {
+    let short = Short::start();
+    let cluster = &short.cluster;
+    cluster.expect_errors(AFTER_FAULTS);
+    short.sql(&format!("CREATE UNLOGGED TABLE u WITH {}", rows(20_000)));
+    let others = tempfile::tempdir().expect("a directory");
+    let [store, old, right] =
+        [short.store.path().into(), others.path().join("old"), others.path().join("right")];
+    // Files may vanish meanwhile.
+    Command::new("cp").arg("-a").args([&store, &old]).status().expect("it runs");
+    cluster.varve(&["endpoint", "stop"]);
+
+    let rename = |from: &PathBuf, to: &PathBuf| std::fs::rename(from, to).expect("a folder");
+    rename(&store, &right);
+    rename(&old, &store);
+    let disk = wire::cache::disk_space(&cluster.dir).expect("a disk");
+    let ballast = fill(cluster, "ballast", 2 * disk.reserve());
+    eventually("the attempt has failed", || {
+        String::from_utf8_lossy(&cluster.output(&["status", "--json"]).stdout)
+            .contains("those of 'main'")
+            || cluster.problems().contains("cannot spill")
+    });
+
+    rename(&store, &old);
+    rename(&right, &store);
+    std::fs::remove_file(&ballast).expect("a file");
+    eventually("the outage has ended", || cluster.output(&["endpoint", "start"]).status.success());
+    assert_eq!(short.sql(WHOLE), "20000");
 }
 
 #[test]

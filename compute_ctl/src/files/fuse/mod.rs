@@ -80,6 +80,6 @@ pub use cost::return_free_memory;
 pub use free_space::{ChangedMap, LoggedMaps};
 pub use kernel::{available, try_mount};
 pub use mount::{MountError, Mounted, Options, mount};
-pub use reserve::reserve_len;
+pub use reserve::{Room, is_full, room_for_start};
 pub use sealing::checksum;
 pub use size_limit::can_inspect;

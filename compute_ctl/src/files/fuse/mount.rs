@@ -29,7 +29,7 @@ use super::kept_files::KeptFiles;
 use super::kernel;
 use super::mounted_file::MountedFile;
 use super::reader::Reader;
-use super::reserve::is_full;
+use super::reserve::{Room, is_full};
 use super::spiller::Spiller;
 use super::store::Store;
 use super::{buffers, sealing, warming};
@@ -48,7 +48,7 @@ const READER_THREADS: usize = 2;
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Where and for whom to mount.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub struct Options {
     /// An empty directory: PGDATA.
     pub mountpoint: PathBuf,
@@ -67,6 +67,8 @@ pub struct Options {
     pub kept_slots: Option<Bytes>,
     /// The most bytes that its scratch objects may have. It makes none without `kept_slots`.
     pub scratch_quota: u64,
+    /// What the start has set aside for its reserve.
+    pub room: Option<Room>,
     /// Receives the problems of the cache and of replication slots.
     pub problems: Problems,
 }
@@ -78,7 +80,7 @@ pub enum MountError {
     #[error("data directory")]
     DataDirectory(#[from] InvalidFile),
     /// The disk has no room for what a mount sets aside.
-    #[error("the disk is too full to start: free some space in {}", .0.display())]
+    #[error("the disk is too full to start: free some space on the disk of {}", .0.display())]
     DiskFull(PathBuf),
     /// The system refuses to mount, or to open what a mount needs.
     #[error("cannot mount at {}: {error}", mountpoint.display())]
@@ -118,11 +120,12 @@ pub async fn mount(
 }
 
 fn mount_blocking(
-    options: Options,
+    mut options: Options,
     directory: DataDirectory,
     pages: Arc<dyn PageSource>,
     runtime: Handle,
 ) -> Result<Mounted, MountError> {
+    let room = options.room.take();
     let system = |error| {
         if is_full(&error) {
             return MountError::DiskFull(options.cache_dir.clone());
@@ -136,7 +139,7 @@ fn mount_blocking(
     let open_max = usize::try_from(kernel::raise_open_files() / 2).unwrap_or(usize::MAX);
     let cache_dir = options.cache_dir.clone();
     let cache = options.cache.clone();
-    let store = Store::new(cache_dir, cache, pages.clone(), directory.base_lsn, open_max);
+    let store = Store::new(cache_dir, cache, pages.clone(), directory.base_lsn, open_max, room);
     let store = Arc::new(store.map_err(system)?);
 
     let sizes: Vec<_> =

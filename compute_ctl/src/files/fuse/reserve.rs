@@ -19,6 +19,8 @@ use types::DiskSpace;
 
 /// Least space that is set aside for writes on a full disk; see [`reserve_len`].
 const RESERVE_MIN: u64 = 64 << 20;
+/// A start writes up to two segments of WAL before it has its mount.
+const FIRST_WAL_BYTES: u64 = 32 << 20;
 
 /// The reserve on a mount's disk.
 pub struct Reserve {
@@ -32,7 +34,7 @@ pub struct Reserve {
 }
 
 /// More than the kernel keeps dirty for one FUSE mount, which is 1% of a fifth of its memory.
-pub fn reserve_len() -> u64 {
+fn reserve_len() -> u64 {
     let memory = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let kib = memory.lines().find_map(|line| {
         line.strip_prefix("MemTotal:")?.trim().strip_suffix(" kB")?.parse::<u64>().ok()
@@ -45,23 +47,53 @@ pub fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-impl Reserve {
-    /// Sets the reserve aside, in `directory`.
-    pub fn new(directory: &Path) -> io::Result<Reserve> {
-        // A reservation that is too large takes all free space before it fails. Meanwhile, the
-        // writes of other roles on this disk would fail too.
-        if wire::cache::disk_space(directory)?.free < reserve_len() {
-            return Err(io::Error::from_raw_os_error(libc::ENOSPC));
-        }
+/// The free space that [`Room::take`] needs.
+pub fn room_for_start(disk: DiskSpace) -> u64 {
+    disk.reserve() + reserve_len() + FIRST_WAL_BYTES
+}
 
-        let reserve = tempfile::tempfile_in(directory)?;
-        match fallocate(&reserve, FallocateFlags::empty(), 0, reserve_len()) {
-            Ok(()) => {}
-            Err(rustix::io::Errno::OPNOTSUPP) => {
-                tracing::warn!("{} cannot reserve space against a full disk", directory.display())
-            }
-            Err(error) => return Err(error.into()),
+/// Space that a start holds for its reserve and its first WAL, so that no other start takes it.
+#[derive(Debug)]
+pub struct Room(File);
+
+impl Room {
+    /// Takes it from the disk of `directory`, which all starts on this host lock for that. Blocks.
+    pub fn take(directory: &Path) -> io::Result<Room> {
+        let locked = File::open(directory)?;
+        locked.lock()?;
+        allocate(directory, reserve_len() + FIRST_WAL_BYTES, room_for_start).map(Room)
+    }
+}
+
+/// A file without a name that takes `len` bytes, if the disk has the `needed` free space.
+fn allocate(directory: &Path, len: u64, needed: fn(DiskSpace) -> u64) -> io::Result<File> {
+    // A reservation that is too large takes all free space before it fails. Meanwhile, the writes of
+    // other roles on this disk would fail too.
+    let disk = wire::cache::disk_space(directory)?;
+    if disk.free < needed(disk) {
+        return Err(io::Error::from_raw_os_error(libc::ENOSPC));
+    }
+
+    let file = tempfile::tempfile_in(directory)?;
+    match fallocate(&file, FallocateFlags::empty(), 0, len) {
+        Ok(()) => {}
+        Err(rustix::io::Errno::OPNOTSUPP) => {
+            tracing::warn!("{} cannot reserve space against a full disk", directory.display())
         }
+        Err(error) => return Err(error.into()),
+    }
+    Ok(file)
+}
+
+impl Reserve {
+    /// Sets the reserve aside in `directory`, unless the start has taken that `room` already.
+    pub fn new(directory: &Path, room: Option<Room>) -> io::Result<Reserve> {
+        let reserve = match room {
+            Some(Room(file)) => file,
+            // The endpoints that run must not be stopped for this one.
+            None => allocate(directory, reserve_len(), |disk| reserve_len() + disk.reserve() / 2)?,
+        };
+        reserve.set_len(reserve_len())?;
 
         Ok(Reserve {
             directory: directory.to_owned(),

@@ -160,7 +160,7 @@ impl Spiller {
     pub async fn keep_collecting(&self) {
         let scratch = &self.store.scratch;
         // When the objects of earlier computes are to be deleted, the last time first.
-        let times = [LATE_PUT_TIME, COLLECT_INTERVAL].map(|delay| Instant::now() + delay);
+        let times = [LATE_PUT_TIME, Duration::ZERO].map(|delay| Instant::now() + delay);
         let mut due = times.to_vec();
         loop {
             let is_due = due.last().is_some_and(|time| *time <= Instant::now());

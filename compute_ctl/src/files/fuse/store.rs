@@ -13,7 +13,7 @@ use types::{BlockNumber, FileTag, Fork, Lsn};
 use wire::pages::Versions;
 
 use super::local_files::LocalFiles;
-use super::reserve::Reserve;
+use super::reserve::{Reserve, Room};
 use super::scratch::Scratch;
 use super::size_limit::SizeLimit;
 use super::writeback::Writeback;
@@ -67,9 +67,10 @@ impl Store {
         pages: Arc<dyn PageSource>,
         base_lsn: Lsn,
         open_max: usize,
+        room: Option<Room>,
     ) -> io::Result<Store> {
         let files = LocalFiles::new(directory.clone(), open_max)?;
-        let reserve = Reserve::new(&directory)?;
+        let reserve = Reserve::new(&directory, room)?;
         cache.update_limit(reserve.disk()?);
         let (size, init_forks, pages_fetched, hottest, scanned_at) = Default::default();
         Ok(Store {

@@ -118,6 +118,7 @@ impl<F: PageSource + Default + 'static> Setup<F> {
             gid: std::os::unix::fs::MetadataExt::gid(&own),
             kept_slots: None,
             scratch_quota: 0,
+            room: None,
             problems: Problems::default(),
         };
 

@@ -32,7 +32,7 @@ use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use pagefs::{BLOCKS_PER_SEGMENT, Contents, ScratchId, Seal};
 use pgformat::control::ControlFile;
-use types::{BlockNumber, DiskSpace, FileTag, Fork, Lsn, Term, TimelineId};
+use types::{BlockNumber, FileTag, Fork, Lsn, Term, TimelineId};
 use wire::durable_file;
 use wire::pages::Snapshot;
 use wire::task::spawn_blocking;
@@ -48,11 +48,6 @@ const TERM: &str = "term";
 pub const LOGGED: &str = "logged";
 /// The directory in a seal's that holds unlogged tables.
 pub const UNLOGGED: &str = "unlogged";
-
-/// The free space that a start with unlogged tables needs, for its mount and its first WAL.
-pub fn room_for_start(disk: DiskSpace) -> u64 {
-    disk.reserve() + fuse::reserve_len()
-}
 
 /// Seals the pages of `mount` in `dir`. Its Postgres has stopped cleanly with the control file
 /// `control`, and the committed log ends with its `checkpoint`.

@@ -72,15 +72,15 @@ pub async fn spill<F: Future<Output = anyhow::Result<Bytes>>>(
     puts.buffer_unordered(PUTS_MAX).try_collect::<Vec<_>>().await?;
     let has_ended = spawn_blocking(move || round.lock().end()).await??;
     if !has_ended {
-        // After a restore, no primary follows that would delete them.
         ask(sweep).await?;
     }
     Ok(has_ended)
 }
 
-/// The bytes of the scratch objects that the seal in `dir` names. Blocks on the disk.
-pub fn spilled_bytes(dir: &Path) -> u64 {
-    read(Some(dir), SEAL).map_or(0, |seal| seal.objects().into_values().map(u64::from).sum())
+/// The bytes of the scratch objects that the seal in `dir` names, if it can be read. Blocks on
+/// the disk.
+pub fn spilled_bytes(dir: &Path) -> Option<u64> {
+    Some(read(Some(dir), SEAL).ok()?.objects().into_values().map(u64::from).sum())
 }
 
 /// Makes holes of the remote ranges of the `file` at `path`.

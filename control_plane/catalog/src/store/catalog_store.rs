@@ -443,6 +443,14 @@ impl CatalogStore {
     }
 
     async fn change_until_stored(&self, change: Change<'_>) -> Result<(), ApiError> {
+        // The read that hangs has the writer's lock, and the change would be made long afterwards.
+        if self.fallback.lock().is_some() {
+            let not_made = |error: ApiError| ApiError {
+                message: format!("the change was not made: {error}"),
+                ..error
+            };
+            self.file().await.map_err(not_made)?;
+        }
         for _ in 0..ATTEMPTS {
             let mut writer = self.writer.lock().await;
             let batch = self.next_batch(&mut writer).await.map_err(|error| ApiError {

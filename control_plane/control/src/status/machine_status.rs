@@ -375,9 +375,11 @@ fn check_seals(state: &SharedState, findings: &mut Findings) {
                     "They are kept for a recovery of its project: 'varve project delete {name} \
                      --now' frees them, and deletes the project for good"
                 ),
-                None => "They spill once the disk is short. Start it and drop them if you can, \
-                         or raise cache_mib"
-                    .into(),
+                None => {
+                    "Start it and drop them if you can, or raise cache_mib. They spill once the \
+                         disk is short, unless the object store is on that disk too"
+                        .into()
+                }
             };
             let message = format!(
                 "it is stopped, and its unlogged tables take {} MiB of a budget of {} MiB. \

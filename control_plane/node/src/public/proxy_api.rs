@@ -70,7 +70,7 @@ async fn settings(_: FromProxy, State(App { state, .. }): State<App>) -> Json<Se
         load_balancers: side.load_balancers,
         peers: started.filter(|id| *id != state.node.id()).collect(),
         is_standalone: state.node.is_standalone(),
-        has_catalog: side.has_catalog,
+        lacks_catalog: !side.has_catalog,
     })
 }
 

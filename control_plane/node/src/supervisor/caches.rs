@@ -41,7 +41,7 @@ struct Seal {
     /// The space of its unlogged tables, which stay unless they spill.
     unlogged: u64,
     /// The bytes of their scratch objects.
-    spilled: u64,
+    spilled: Option<u64>,
 }
 
 /// What one round has learned, by the ids of processes.
@@ -166,7 +166,7 @@ fn measure(dir: PathBuf, changed_at: SystemTime) -> Seal {
         changed_at,
         pages: space_of(&dir.join(compute_ctl::SEALED_PAGES)),
         unlogged: space_of(&tables),
-        spilled: if has_tables { compute_ctl::spilled_bytes_of_seal(&dir) } else { 0 },
+        spilled: if has_tables { compute_ctl::spilled_bytes_of_seal(&dir) } else { None },
         dir,
     }
 }
@@ -229,7 +229,7 @@ fn describe(caches: &Caches) -> Vec<ProcessCache> {
         let status = CacheStatus {
             bytes: seal.pages + seal.unlogged,
             unevictable_bytes: seal.unlogged,
-            spilled_bytes: (seal.spilled > 0).then_some(seal.spilled),
+            spilled_bytes: seal.spilled.filter(|bytes| *bytes > 0),
             ..CacheStatus::default()
         };
         (id, false, status)

@@ -4,13 +4,17 @@
 use std::fs;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, anyhow, ensure};
+use bucket::guard::Guard;
+use catalog::roles::EndpointKind;
+use compute_ctl::SCRATCH_QUOTA;
 use pageserver::Scratch;
 use planner::host::{budget, duties};
 use tokio::time::timeout;
-use types::{Term, TimelineId};
+use types::{DiskSpace, Term, TimelineId};
 use wire::cache::disk_space;
 
 use crate::directory::local_dirs::{self, space_of};
@@ -23,6 +27,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const TOLERANCE: Duration = Duration::from_secs(5);
 /// If a request takes longer, the object store is away.
 const TIMEOUT: Duration = Duration::from_secs(30);
+const NO_ANSWER: &str = "the object store does not answer";
 /// Less than this is not worth an object.
 const BYTES_MIN: u64 = 1 << 20;
 
@@ -37,10 +42,9 @@ struct Candidate {
 pub async fn run(state: &Arc<SharedState>) {
     let job = state.jobs.add("spill the unlogged tables of stopped endpoints", INTERVAL);
     let mut job = job.tolerating(TOLERANCE);
-    let scratch = Scratch::new(state.bucket.clone(), state.cluster.settings.tenant_id);
     loop {
         let spilling = async {
-            while spill_some(state, &scratch).await? {}
+            while spill_some(state).await? {}
             anyhow::Ok(())
         };
         job.round(spilling).await;
@@ -48,49 +52,103 @@ pub async fn run(state: &Arc<SharedState>) {
 }
 
 /// Spills from the largest seal that can. Returns whether that has made room.
-async fn spill_some(state: &Arc<SharedState>, scratch: &Scratch) -> anyhow::Result<bool> {
+async fn spill_some(state: &Arc<SharedState>) -> anyhow::Result<bool> {
     let shared = state.clone();
-    let (excess, candidates) = blocking::run(move || survey(&shared)).await?;
+    let (disk, excess, candidates) = blocking::run(move || survey(&shared)).await?;
     if excess < BYTES_MIN {
         return Ok(false);
     }
     let view = state.node.view();
     let Some(catalog) = view.catalog else { return Ok(false) };
+    let scratch = Scratch::new(state.bucket.clone(), catalog.tenant_id);
+    let hindrance = match scratch.check_room() {
+        Err(error) => Some(error.message),
+        Ok(()) => view.has_lost_store.then(|| "the object store is away".into()),
+    };
+    if let Some(hindrance) = hindrance {
+        // Until the disk is short, that only costs room for caches.
+        ensure!(!disk.is_short(), hindrance);
+        return Ok(false);
+    }
 
     let mut outcome = Ok(false);
-    for Candidate { bytes, timeline_id, dir } in candidates {
-        let Some(branch) = duties::owner_of_seal(&catalog, view.own_id, timeline_id) else {
+    for seal in candidates {
+        let Some(branch) = duties::owner_of_seal(&catalog, view.own_id, seal.timeline_id) else {
             continue;
         };
-        let quota = catalog.system_of(branch).limits.local_disk_bytes;
-        let ask = |request| async move {
-            let answer = timeout(TIMEOUT, scratch.answer(timeline_id, Term(u64::MAX), request));
-            Ok(answer.await.context("the object store does not answer")??)
-        };
-        match compute_ctl::spill_seal(dir, excess, quota.unwrap_or(compute_ctl::SCRATCH_QUOTA), ask)
-            .await
-        {
+        let quota = catalog.system_of(branch).limits.local_disk_bytes.unwrap_or(SCRATCH_QUOTA);
+        let is_running =
+            state.processes.is_running(&EndpointKind::Primary.process_id(&branch.name));
+        let own = format!("those of '{}' take {} MiB here", branch.name, seal.bytes >> 20);
+        let error = match spill(state, &scratch, &seal, excess, quota).await {
             Ok(true) => return Ok(true),
-            Ok(false) => {}
-            Err(error) => {
-                let own = format!("those of '{}' take {} MiB here", branch.name, bytes >> 20);
-                outcome = outcome.and(Err(error.context(own)));
+            Ok(false) if is_running || has_seal(seal.dir).await? => continue,
+            Ok(false) => {
+                anyhow!("they are lost, since its last stop was not clean. A start frees them")
             }
-        }
+            Err(error) => error,
+        };
+        outcome = outcome.and(Err(error.context(own)));
     }
     outcome
 }
 
-/// The bytes that are to spill, and the seals that have some, the largest first. The endpoint of
-/// such a seal may be starting, and waiting for room.
-fn survey(state: &SharedState) -> anyhow::Result<(u64, Vec<Candidate>)> {
+async fn has_seal(dir: PathBuf) -> anyhow::Result<bool> {
+    let reading = move || Ok(!dir.exists() || compute_ctl::spilled_bytes_of_seal(&dir).is_some());
+    Ok(blocking::run(reading).await?)
+}
+
+/// One round for one seal.
+async fn spill(
+    state: &SharedState,
+    scratch: &Scratch,
+    seal: &Candidate,
+    bytes: u64,
+    quota: u64,
+) -> anyhow::Result<bool> {
+    let id = seal.timeline_id;
+    let tenant = state.cluster.settings.tenant_id.to_string();
+    let guard = &Guard::new(&tenant, &state.cluster.catalog_version_file());
+    // What an older store takes is lost once the right one is back (hazard H-N4).
+    let check_store = || async {
+        guard.find_older(&*state.bucket).await?.map_or(Ok(()), |older| Err(anyhow!("{older}")))
+    };
+    let has_asked = &AtomicBool::new(false);
+    let ask = |request| async move {
+        let asking = async {
+            check_store().await?;
+            has_asked.store(true, Relaxed);
+            let answer = scratch.answer(id, Term(u64::MAX), request).await?;
+            check_store().await.map(|()| answer)
+        };
+        timeout(TIMEOUT, asking).await.context(NO_ANSWER)?
+    };
+    let outcome = compute_ctl::spill_seal(seal.dir.clone(), bytes, quota, ask).await;
+
+    // A restore or a deletion may have emptied the folder before these objects came.
+    let cleaning = async {
+        state.catalog.catch_up().await?;
+        if state.catalog.get().await?.branches.get(id).is_none_or(|branch| branch.deleting) {
+            scratch.delete(id).await?;
+        }
+        anyhow::Ok(())
+    };
+    if has_asked.load(Relaxed) && !matches!(timeout(TIMEOUT, cleaning).await, Ok(Ok(()))) {
+        tracing::info!(timeline = %id, "it is not known whether its scratch objects are needed");
+    }
+    outcome
+}
+
+/// The disk, the bytes that are to spill, and the seals that have some, the largest first. The
+/// endpoint of such a seal may be starting, and waiting for room.
+fn survey(state: &SharedState) -> anyhow::Result<(DiskSpace, u64, Vec<Candidate>)> {
     let endpoints = local_dirs::of_endpoints(&state.cluster)?;
     let disk = disk_space(&endpoints)?;
     let excess = |total, sealed| {
         budget::sealed_excess(disk, total, sealed, compute_ctl::room_for_start(disk))
     };
     if excess(0, u64::MAX) == 0 {
-        return Ok((0, Vec::new()));
+        return Ok((disk, 0, Vec::new()));
     }
 
     let candidate = |entry: fs::DirEntry| {
@@ -107,5 +165,5 @@ fn survey(state: &SharedState) -> anyhow::Result<(u64, Vec<Candidate>)> {
     let others = caches.iter().map(|cache| {
         cache.status.bytes - if cache.running { 0 } else { cache.status.unevictable_bytes }
     });
-    Ok((excess(sealed + others.sum::<u64>(), sealed), candidates))
+    Ok((disk, excess(sealed + others.sum::<u64>(), sealed), candidates))
 }

@@ -325,6 +325,7 @@ async fn stock_postgres_runs_on_a_mount() {
         gid: owner.gid,
         kept_slots: None,
         scratch_quota: 0,
+        room: None,
         problems: Problems::default(),
     };
     let mounted = mount(options, directory, Arc::new(source)).await.unwrap();

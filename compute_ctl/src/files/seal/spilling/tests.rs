@@ -126,7 +126,7 @@ async fn each_round_frees_what_was_asked_for_and_keeps_both_descriptions_right()
     assert!(world.local_bytes() < 8192 && !world.spill_bytes(u64::MAX).await);
     assert!(world.is_kept(SEAL) && world.is_kept(NEXT));
     assert_eq!(read(Some(world.dir.path()), NEXT).unwrap().end_lsn, Lsn(320));
-    assert_eq!(spilled_bytes(world.dir.path()), 1533 * 8196);
+    assert_eq!(spilled_bytes(world.dir.path()), Some(1533 * 8196));
 
     // The last sweep of the primary that has left the seal may still be on its way.
     let spared = first_id(TERM_OF_SEAL) + (1 << 63)..first_id(Term(8));
