@@ -109,6 +109,10 @@ pub struct Config {
     /// Postgres can open no connection to another server (hazard H-I2).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_cut_off: bool,
+    /// The data comes from a backup whose original may still run: neither subscriptions nor the
+    /// jobs of `pg_cron` do.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_on_hold: bool,
     /// The data comes from an import. A primary makes this role a superuser if it is missing, and
     /// gives it this password.
     #[serde(default, skip_serializing_if = "Option::is_none")]

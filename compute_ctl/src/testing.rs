@@ -60,6 +60,7 @@ pub fn config(dir: &Path) -> Config {
         overridden_settings: Default::default(),
         preparation: vec![],
         is_cut_off: false,
+        is_on_hold: false,
         new_owner: None,
         script: None,
         is_imported: false,

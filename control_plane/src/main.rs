@@ -57,6 +57,12 @@ enum Command {
     /// The exit code is 1 if something stays damaged. The scrub goes on if this command is
     /// interrupted.
     Scrub(cli::scrub::Scrub),
+    /// Back the cluster up to a second object store, and list and check its backups.
+    ///
+    /// 'varve up --restore-from' restores the whole cluster, and 'varve project restore' one
+    /// project.
+    #[command(subcommand)]
+    Backup(cli::backup::Backup),
     /// Make, list, change, delete and recover projects: database systems with branches of their
     /// own.
     #[command(subcommand)]
@@ -86,6 +92,9 @@ enum Command {
     /// Make, list, restore and delete branches.
     #[command(subcommand)]
     Branch(cli::branch::Branch),
+    /// Make, list, delete and schedule snapshots: named moments that outlive the retention period.
+    #[command(subcommand)]
+    Snapshot(cli::snapshot::Snapshot),
     /// Start, stop and list the computes that serve branches, and let them sleep.
     #[command(subcommand)]
     Endpoint(cli::endpoint::Endpoint),
@@ -273,6 +282,8 @@ fn main() -> ExitCode {
         Command::Status => cli::status::run(&options),
         Command::Doctor => return cli::exit_with(cli::doctor::run(&options)),
         Command::Scrub(scrub) => return cli::exit_with(scrub.run(&options)),
+        Command::Backup(backup) => return cli::exit_with(backup.run(&options)),
+        Command::Snapshot(snapshot) => snapshot.run(&options),
         Command::Project(project) => project.run(&options),
         Command::Import(import) => import.run(&options),
         Command::Refresh(refresh) => refresh.run(&options),

@@ -249,6 +249,21 @@ tests:
               code="archive-behind", subject="safekeepers"}'
             value: 1
 
+  - name: backups are overdue
+    interval: 1m
+    input_series:
+      - *a1
+      - series: varve_problem{job="varve", varve_cluster="a", instance="a1",
+          process="control-plane", code="backup-old", subject="control-plane"}
+        values: 1x60
+    promql_expr_test:
+      - {expr: *firing, eval_time: 4m30s, exp_samples: []}
+      - expr: *firing
+        eval_time: 5m
+        exp_samples:
+          - labels: '{alertname="VarveBackupOld", severity="critical", varve_cluster="a"}'
+            value: 1
+
   - name: an endpoint waits
     interval: 1m
     input_series:

@@ -149,6 +149,18 @@ groups:
             'varve status' names the branches and the next step. For a damaged layer or object, run
             'varve scrub' soon: a repair may need WAL that is kept only for the retention period.
 
+      - alert: VarveBackupOld
+        expr: |
+          group by (namespace, varve_cluster) (
+            varve_problem{job="varve", process="control-plane", code="backup-old"})
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: The last good backup is overdue
+          description: >-
+            All later commits would be lost with the object store. 'varve status' says why backups
+            fail.
+
       - alert: VarveDiskNearlyFull
         expr: |
           group by (namespace, varve_cluster, subject) (
@@ -250,7 +262,7 @@ groups:
             varve_problem{job="varve", process="control-plane",
               code!~"node-missing|no-quorum|quorum-lost|postgres-stream|pageserver-away|store-away",
               code!~"waiting|layer-damaged|object-damaged|timeline-quarantined|ingest-stuck",
-              code!~"disk-nearly-full|deletion|node-leaving|script-running"}
+              code!~"backup-old|disk-nearly-full|deletion|node-leaving|script-running"}
             unless (
               (
                 varve_problem{code=~"archive-behind|archive-trouble|upload-behind|ingest-slowed"}

@@ -56,7 +56,9 @@ pub use config::{Config, LAYERS_DIR, Limits, OUTAGE_DIR};
 pub use jobs::scrub::CatalogChecks;
 pub use layers::{OutageCopies, mirror};
 pub use listeners::http::openapi;
+pub use shared::kept_files::check_slots;
 pub use shared::scratch::Scratch;
+pub use timeline::restored_attributes;
 
 use jobs::{scrub, watcher};
 use listeners::{http, page_service};

@@ -185,6 +185,18 @@ impl Cluster {
         cluster
     }
 
+    /// A second cluster in the same test, which has no directory yet.
+    pub fn beside(&self, name: &str) -> Cluster {
+        Cluster {
+            dir: self.dir.with_file_name(name),
+            environment: self.environment.clone(),
+            disk: None,
+            logs: Logs::default(),
+            _scratch: tempfile::tempdir().expect("a directory"),
+            _lock: self._lock.try_clone().expect("a lock"),
+        }
+    }
+
     /// Tells a cluster that was copied where this machine's Postgres is.
     fn use_own_postgres(&self) {
         let settings = std::fs::read_to_string(self.dir.join("cluster.toml")).expect("settings");

@@ -329,6 +329,9 @@ impl<'a> Launch<'a> {
                     .map(str::to_owned),
             );
         }
+        if self.config.is_on_hold {
+            line.push("max_logical_replication_workers=0".into());
+        }
         if audience == Audience::Nobody {
             line.extend(
                 ["listen_addresses=", "max_logical_replication_workers=0", KEEP_ALL_WAL]

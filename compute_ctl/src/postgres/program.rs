@@ -70,6 +70,11 @@ pub fn postmaster(
 ) -> io::Result<Command> {
     let mut command = postgres(config, owner)?;
     command.arg("-D").arg(data).stdin(Stdio::null());
+    // `DROP SUBSCRIPTION` would drop the original's slot, and no setting prevents that. libpq sends
+    // this variable to each server, which then refuses the connection and quotes it.
+    if config.is_on_hold && !config.replica {
+        command.env("PGTZ", "a restored copy connects to no server while it is on hold");
+    }
     add_settings(&mut command, settings);
     Ok(command)
 }

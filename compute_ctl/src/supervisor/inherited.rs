@@ -52,7 +52,7 @@ pub async fn prepare(
 pub async fn secure_jobs(config: &Config, board: &Board, launch: &mut Launch<'_>) {
     let Some(database) = launch.jobs_database() else { return };
     // Neither a view of the past nor a copy of production may run jobs.
-    launch.hold_jobs = config.ephemeral || config.is_cut_off;
+    launch.hold_jobs = config.ephemeral || config.is_cut_off || config.is_on_hold;
     if config.is_cut_off {
         tracing::info!("pg_cron runs no jobs until 'varve branch set --connect-out' allows that");
     }

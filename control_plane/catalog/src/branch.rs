@@ -142,6 +142,25 @@ pub struct FurtherReplica {
     port: u16,
 }
 
+/// For how many days, weeks and months the first snapshot is kept. They count in UTC.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct Schedule {
+    /// Days.
+    pub daily: u16,
+    /// Weeks, which begin on Monday.
+    pub weekly: u16,
+    /// Months.
+    pub monthly: u16,
+}
+
+impl Schedule {
+    /// Whether it makes no snapshots.
+    pub fn is_empty(&self) -> bool {
+        *self == Schedule::default()
+    }
+}
+
 /// A password that Varve has generated.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Password {
@@ -308,6 +327,13 @@ pub struct Branch {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(ignore, value_type = Object)]
     pub former_import: Option<FormerImport>,
+    /// How many snapshots Varve makes and keeps of it.
+    #[serde(default, skip_serializing_if = "Schedule::is_empty")]
+    pub snapshot_schedule: Schedule,
+    /// It is a snapshot that such a schedule has made, and will delete.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[schema(ignore)]
+    pub is_scheduled: bool,
     /// Fields that only a newer program knows (hazard H-N18).
     #[serde(flatten, deserialize_with = "preparation::other_fields")]
     #[schema(ignore, value_type = Object)]
@@ -376,6 +402,8 @@ impl Branch {
             is_followed: false,
             may_connect_out: false,
             former_import: None,
+            snapshot_schedule: Schedule::default(),
+            is_scheduled: false,
             unknown: serde_json::Map::new(),
         }
     }
@@ -388,6 +416,11 @@ impl Branch {
     /// Its name within its project.
     pub fn short_name(&self) -> &str {
         branch_name::short(&self.name)
+    }
+
+    /// Whether it is a [snapshot](crate::snapshot).
+    pub fn is_snapshot(&self) -> bool {
+        self.short_name().starts_with(branch_name::SNAPSHOT_SIGN)
     }
 
     /// Where its own WAL begins.

@@ -11,6 +11,9 @@ pub const DEFAULT_PROJECT: &str = "default";
 /// The first branch of each project, which commands take when no other is named. It is there for as
 /// long as its project. This is also the full name of the first project's, which `varve up` starts.
 pub const MAIN: &str = "main";
+/// Begins the name of each snapshot, and that of no other branch.
+pub const SNAPSHOT_SIGN: char = '@';
+
 /// Stands between project and branch in a full name. No name that a user can choose contains it.
 const SEPARATOR: char = ':';
 

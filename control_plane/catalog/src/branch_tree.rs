@@ -221,7 +221,8 @@ impl BranchTree {
         let Some(owner) = self.get(at.timeline_id) else { return candidates };
 
         for (timeline, ancestor) in self.lineage(owner).zip(self.lineage(owner).skip(1)) {
-            let is_replaceable = timeline.deleting || branch.continues(timeline);
+            let is_replaceable =
+                timeline.deleting || timeline.is_snapshot() || branch.continues(timeline);
             if timeline.start_lsn != at.lsn || !is_replaceable || ancestor.stage == Stage::Gone {
                 break;
             }

@@ -8,7 +8,8 @@ use types::{Generation, PgTimelineId, TenantId, TimelineId};
 use wire::safekeeper::Boundary;
 
 use crate::addresses::FIRST_BRANCH_PORT;
-use crate::branch::{Branch, Placement, Position, Stage};
+use crate::backup::Backups;
+use crate::branch::{Branch, Placement, Position, Schedule, Stage};
 use crate::branch_name;
 use crate::branch_tree::BranchTree;
 use crate::clients::{Service, is_default};
@@ -64,6 +65,9 @@ pub struct Catalog {
     /// How clients reach the cluster.
     #[serde(default, skip_serializing_if = "is_default")]
     pub service: Service,
+    /// Where and how often the cluster is backed up.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backups: Option<Backups>,
     /// Those that are running, and the last ones that have ended.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub operations: Vec<Operation>,
@@ -98,6 +102,7 @@ impl Catalog {
             pg_timeline_id_last: main.pg_timeline_id,
             port_last: Some(FIRST_BRANCH_PORT - 1),
             service: Service::default(),
+            backups: None,
             operations: Vec::new(),
             projects: Projects::default(),
             branches: BranchTree::default(),
@@ -346,6 +351,7 @@ impl Catalog {
                     has_standby: false,
                     expires_at: None,
                     protected: false,
+                    snapshot_schedule: Schedule::default(),
                     ..old
                 };
             }
@@ -368,7 +374,8 @@ impl Catalog {
             return;
         };
         let all = self.branches.of_project(before.project(), "");
-        let children = all.filter(|other| other.parent_id == Some(before.branch_id));
+        let children =
+            all.filter(|other| other.parent_id == Some(before.branch_id) && !other.is_snapshot());
         for id in Vec::from_iter(children.map(|child| child.timeline_id)) {
             self.branches.change(id, |child| child.parent_id = Some(kept));
         }

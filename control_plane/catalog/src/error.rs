@@ -18,6 +18,29 @@ pub enum CatalogError {
     /// No branch has that name, but a project does.
     #[error("there is no branch '{0}'. The first branch of the project '{0}' is '{0}:main'")]
     ProjectAsBranch(String),
+    /// The project has no snapshot with this name.
+    #[error(
+        "there is no snapshot '{name}': 'varve snapshot list{option}' shows all",
+        name = branch_name::short(.0).trim_start_matches(branch_name::SNAPSHOT_SIGN),
+        option = project_option(.0)
+    )]
+    NoSnapshot(String),
+    /// The name is taken.
+    #[error("there is a snapshot '{0}' already")]
+    SnapshotExists(String),
+    /// A project's limit on branches also counts for its snapshots.
+    #[error(
+        "the project may have {0} snapshots, as many as branches: delete one, or raise \
+         --max-branches"
+    )]
+    TooManySnapshots(u64),
+    /// A snapshot was taken for a branch.
+    #[error(
+        "'{0}' is a snapshot, which never changes: 'varve psql --at {short}' reads it, 'varve \
+         branch create NAME --at {short}' makes a branch of it, and 'varve snapshot' deletes it",
+        short = branch_name::short(.0)
+    )]
+    IsSnapshot(String),
     /// The name is taken.
     #[error("there is a branch '{0}' already")]
     BranchExists(String),
@@ -210,6 +233,10 @@ impl CatalogError {
         match self {
             Error::NoBranch(_) | Error::ProjectAsBranch(_) => {
                 (StatusCode::NOT_FOUND, Code::BranchNotFound)
+            }
+            Error::NoSnapshot(_) => (StatusCode::NOT_FOUND, Code::SnapshotNotFound),
+            Error::IsSnapshot(_) | Error::SnapshotExists(_) | Error::TooManySnapshots(_) => {
+                conflict(Code::Conflict)
             }
             Error::BranchExists(_) => conflict(Code::BranchExists),
             Error::BadName(_) | Error::OtherProject(_) => {

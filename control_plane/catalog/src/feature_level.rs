@@ -25,8 +25,10 @@ impl FeatureLevel {
     pub const REFRESH: FeatureLevel = FeatureLevel(6);
     /// A project can move to another pageserver.
     pub const PROJECT_MOVES: FeatureLevel = FeatureLevel(7);
+    /// The cluster is backed up, and has snapshots.
+    pub const BACKUPS: FeatureLevel = FeatureLevel(8);
     /// The level of this program.
-    pub const OWN: FeatureLevel = FeatureLevel::PROJECT_MOVES;
+    pub const OWN: FeatureLevel = FeatureLevel::BACKUPS;
 
     /// The level of a node that has last started with `version`.
     pub(crate) fn of(version: &str, recorded: Option<&RecordedLevel>) -> FeatureLevel {

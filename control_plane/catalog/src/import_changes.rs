@@ -16,7 +16,6 @@ use wire::safekeeper::{Ancestor, Boundary};
 use crate::branch::{Branch, Stage};
 use crate::import::{Consistent, FORMAT_WITH_IMPORTS, Import, LOST_BY_FAILOVER, Source};
 use crate::placement::SeenEndpoint;
-use crate::project::Project;
 use crate::roles::EndpointKind;
 use crate::{Catalog, CatalogError, branch_name};
 
@@ -234,19 +233,31 @@ impl Catalog {
     /// Stops all followers, and gives them slots of their own with `number` in their names. Returns
     /// each project with its source as it was.
     pub fn leave_sources(&mut self, number: u64) -> Result<Vec<(String, Source)>, CatalogError> {
-        let source_of = |project: &Project| {
-            let source = project.import.as_ref()?.source.clone()?;
-            project.deleted_at.is_none().then(|| (project.name.clone(), source))
-        };
-        let all = Vec::from_iter(self.projects.all().filter_map(source_of));
-        for (project, source) in &all {
-            let slot = format!(
-                "varve_{number:016x}_{}",
-                self.projects.get(project).map_or(0, |own| own.number)
-            );
-            self.change_source(project, Source { slot, ..source.clone() }, false)?;
+        let mut all = Vec::new();
+        for name in Vec::from_iter(self.projects.all().map(|project| project.name.clone())) {
+            all.extend(self.leave_source(&name, number)?.map(|source| (name, source)));
         }
         Ok(all)
+    }
+
+    /// The same for one project.
+    pub(crate) fn leave_source(
+        &mut self,
+        name: &str,
+        number: u64,
+    ) -> Result<Option<Source>, CatalogError> {
+        let Some(mut project) = self.projects.get(name).cloned() else { return Ok(None) };
+        let Some(source) = project.import.as_mut().and_then(|import| import.source.as_mut()) else {
+            return Ok(None);
+        };
+        let old = source.clone();
+        source.slot = format!("varve_{number:016x}_{}", project.number);
+        if project.deleted_at.is_some() {
+            // It may be recovered.
+            self.projects.put(project);
+            return Ok(None);
+        }
+        self.change_source(name, source.clone(), false).map(|()| Some(old))
     }
 
     /// Gives a project that has a source another, and ends its follower. The planner starts the
@@ -263,10 +274,13 @@ impl Catalog {
         self.release(&SeenEndpoint::of(&main, EndpointKind::Primary), should_run).map(drop)
     }
 
-    /// Lets the follower of a project run again, if it has one.
+    /// Lets the follower of a project run again, if it has one and is not on hold.
     pub(crate) fn resume_following(&mut self, project: &str) {
         let has_source = self.import_of(project).is_some_and(|import| import.source.is_some());
-        if has_source && let Some(id) = self.main_of(project).map(|main| main.timeline_id) {
+        if has_source
+            && self.system(project).hold.is_none()
+            && let Some(id) = self.main_of(project).map(|main| main.timeline_id)
+        {
             self.branches.change(id, |main| main.placement.should_run = true);
         }
     }

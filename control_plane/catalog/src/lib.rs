@@ -3,6 +3,7 @@
 //! The [`Catalog`] and the [`Roster`](roster::Roster) are plain values. Only [`store`] does IO.
 
 // From the bottom up: a module uses only those in its own paragraph and above it.
+pub mod backup;
 pub mod branch_name;
 pub mod endpoint_options;
 pub mod feature_level;
@@ -16,6 +17,7 @@ pub mod project;
 pub mod roles;
 
 pub mod addresses;
+pub mod backup_changes;
 pub mod branch;
 mod branch_script;
 pub mod branch_tree;
@@ -32,6 +34,7 @@ pub mod refresh_changes;
 pub mod roster;
 mod service;
 pub mod settings;
+pub mod snapshot;
 mod upgrade;
 
 pub mod store;

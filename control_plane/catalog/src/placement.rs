@@ -78,6 +78,7 @@ impl Catalog {
         if branch.deleting {
             return Err(seen.changed());
         }
+        branch.check_not_snapshot()?;
         self.check_no_recovery_due(&branch)?;
 
         if branch.has_ports() && branch.port_of(seen.kind) == 0 {

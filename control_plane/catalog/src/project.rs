@@ -52,6 +52,19 @@ pub struct DatabaseSystem {
     /// What runs on each of its new branches.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub branch_script: Option<BranchScript>,
+    /// Present if it comes from a backup, and its original may still run.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hold: Option<Hold>,
+}
+
+/// Keeps a restored project from reaching another server by itself, and what it has brought along
+/// from expiring.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Hold {
+    /// When it was restored.
+    pub since: Timestamp,
+    /// If it was restored into its own cluster: the number of the project that it comes from.
+    pub original: Option<u32>,
 }
 
 /// SQL that runs on each new branch of a project.

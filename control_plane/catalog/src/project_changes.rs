@@ -70,9 +70,10 @@ impl Catalog {
         project != DEFAULT_PROJECT && self.main_of(project).is_none()
     }
 
-    /// The branches of one project that are not being deleted, by name.
+    /// The branches of one project that are neither being deleted nor snapshots, by name.
     pub fn live_branches_of(&self, project: &str) -> impl Iterator<Item = &Branch> + use<'_> {
-        self.branches.of_project(project, "").filter(|branch| !branch.deleting)
+        let all = self.branches.of_project(project, "");
+        all.filter(|branch| !branch.deleting && !branch.is_snapshot())
     }
 
     /// Fails if a project has all the branches that it may have.
@@ -90,6 +91,21 @@ impl Catalog {
         Err(CatalogError::TooManyBranches { project: project.into(), limit })
     }
 
+    /// Whether a new project may have this name.
+    pub fn check_new_project(&self, name: &str) -> Result<(), CatalogError> {
+        if !project::is_valid_name(name) {
+            return Err(CatalogError::BadProjectName(name.into()));
+        }
+        match self.projects.get(name) {
+            Some(_) if self.is_purged(name) => Err(CatalogError::NameOfPurgedProject(name.into())),
+            Some(other) if other.deleted_at.is_some() => {
+                Err(CatalogError::NameOfDeletedProject(name.into()))
+            }
+            None if name != DEFAULT_PROJECT => Ok(()),
+            _ => Err(CatalogError::ProjectExists(name.into())),
+        }
+    }
+
     /// Adds a project and its branch `main`, which has no storage yet. Gives it its number.
     pub fn add_project(
         &mut self,
@@ -98,19 +114,7 @@ impl Catalog {
         password: Password,
     ) -> Result<(), CatalogError> {
         let name = &project.name;
-        if !project::is_valid_name(name) {
-            return Err(CatalogError::BadProjectName(name.clone()));
-        }
-        match self.projects.get(name) {
-            Some(_) if self.is_purged(name) => {
-                return Err(CatalogError::NameOfPurgedProject(name.clone()));
-            }
-            Some(other) if other.deleted_at.is_some() => {
-                return Err(CatalogError::NameOfDeletedProject(name.clone()));
-            }
-            None if name != DEFAULT_PROJECT => {}
-            _ => return Err(CatalogError::ProjectExists(name.clone())),
-        }
+        self.check_new_project(name)?;
 
         self.pg_timeline_id_last = PgTimelineId(self.pg_timeline_id_last.0 + 1);
         project.number = self.pg_timeline_id_last.0;

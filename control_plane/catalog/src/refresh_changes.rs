@@ -102,7 +102,10 @@ impl Catalog {
     /// When the next refresh of a project begins by itself.
     pub fn refresh_due(&self, project: &Project) -> Option<Timestamp> {
         let has_data = |project: &Project| project.import.as_ref()?.consistent;
-        if project.deleted_at.is_some() || project.copy_for.is_some() {
+        if project.deleted_at.is_some()
+            || project.copy_for.is_some()
+            || project.system.hold.is_some()
+        {
             return None;
         }
         let refresh = has_data(project).and(project.refresh.as_ref())?;

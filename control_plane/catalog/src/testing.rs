@@ -58,6 +58,7 @@ fn system() -> DatabaseSystem {
         settings: Default::default(),
         limits: Default::default(),
         branch_script: None,
+        hold: None,
     }
 }
 

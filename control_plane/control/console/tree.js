@@ -3,6 +3,7 @@
 import { get, url } from "./api.js";
 import { chooseMoment, createBranch, pageOf } from "./dialogs.js";
 import { box, button, choice, element, field, hint, live, redraw, stateBadge } from "./elements.js";
+import { snapshotList } from "./snapshots.js";
 import { count, duration, lag, moment, size } from "./words.js";
 
 /** @typedef {import("./api.js").Branch} Branch */
@@ -276,5 +277,6 @@ export function treePage(project, signal) {
     box("title", element("h1", {}, "Branches"), ...tools, button("New branch", create, "primary")),
     watcher,
     picture,
+    snapshotList(project, signal),
   ];
 }

@@ -15,7 +15,7 @@ macro_rules! files {
     ($($name:literal),*) => { [$(($name, include_str!(concat!("../console/", $name)))),*] };
 }
 
-const FILES: [(&str, &str); 17] = files![
+const FILES: [(&str, &str); 18] = files![
     "index.html",
     "icon.svg",
     "console.css",
@@ -30,6 +30,7 @@ const FILES: [(&str, &str); 17] = files![
     "activity.js",
     "keys.js",
     "manage.js",
+    "snapshots.js",
     "tables.js",
     "tree.js",
     "words.js"

@@ -24,6 +24,7 @@ pub mod safekeepers;
 
 pub mod branches;
 
+pub mod backups;
 pub mod imports;
 pub mod operations;
 pub mod postgres;

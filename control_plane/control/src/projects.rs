@@ -423,6 +423,7 @@ pub(crate) fn plan_project(
         settings: config::merge(BTreeMap::new(), &new.settings)?,
         limits: Limits::default().changed_by(new.limits).map_err(invalid)?,
         branch_script: None,
+        hold: None,
     };
     Ok(Project {
         name: new.name,

@@ -50,7 +50,7 @@ pub enum Branch {
         from: String,
         /// The branch point: an LSN (0/16B3748) or a time ("2026-11-22 10:00:00+01", "yesterday
         /// 17:30", "5 minutes ago") [default: now]
-        #[arg(long, value_name = "LSN|TIME")]
+        #[arg(long, value_name = "LSN|TIME|@SNAPSHOT")]
         at: Option<String>,
         /// Give its owner a new password, and take theirs from all other roles, so that its users
         /// never hold the parent's.
@@ -109,8 +109,8 @@ pub enum Branch {
         /// The branch.
         #[arg(value_name = "BRANCH")]
         name: String,
-        /// The moment: an LSN or a time.
-        #[arg(long, value_name = "LSN|TIME")]
+        /// The moment: an LSN, a time or a snapshot.
+        #[arg(long, value_name = "LSN|TIME|@SNAPSHOT")]
         at: String,
         /// Keep what it has now as a branch of this name. Without this, all that came after the
         /// moment is deleted for good.
@@ -302,8 +302,9 @@ fn create(
 
     let Created { branch, new_password, warning } = created;
     warning.iter().for_each(warn);
+    let origin = if let At::Snapshot(snapshot) = &at { snapshot } else { from };
     let mut text =
-        format!("Branch '{}' branches off '{from}' at {}", branch.name, branch.start_lsn);
+        format!("Branch '{}' branches off '{origin}' at {}", branch.name, branch.start_lsn);
     if let At::Time(_) = at {
         text += &format!(", as of {at}");
     }
@@ -347,14 +348,16 @@ fn restore(
 ) -> anyhow::Result<()> {
     let path = path_of(name)?;
     let find =
-        || session.wait(session.api.get::<BranchLsn>(&format!("{path}/lsn"), &query_for(at)));
+        || session.wait(session.api.get::<BranchLsn>(&format!("{path}/lsn"), &query_for(&at)));
 
     if keep_as.is_none() {
         confirm_for(session, name, options, || {
             // Resolve the moment first, so that an invalid one fails before the question.
             let lsn = find()?.lsn;
-            let moment =
-                if let At::Time(_) = at { format!("{at} ({lsn})") } else { lsn.to_string() };
+            let moment = match at {
+                At::Time(_) | At::Snapshot(_) => format!("{at} ({lsn})"),
+                At::Now | At::Lsn(_) => lsn.to_string(),
+            };
             Ok(Some(format!(
                 "This deletes everything that was committed on '{name}' after {moment}, for good. \
                  {KEEP_AS_HINT}"
@@ -580,7 +583,7 @@ fn delete(session: &Session, name: &str, options: &Options) -> anyhow::Result<()
 }
 
 /// The parameters of a request about this moment.
-fn query_for(at: At) -> Vec<(&'static str, String)> {
+fn query_for(at: &At) -> Vec<(&'static str, String)> {
     at.for_api().into_iter().map(|at| ("at", at)).collect()
 }
 
@@ -640,7 +643,7 @@ impl Lsn {
     /// Prints the LSN.
     pub fn run(self, options: &Options) -> anyhow::Result<()> {
         let session = Session::open(options)?;
-        let query = query_for(At::read_and_tell(self.at.as_deref())?);
+        let query = query_for(&At::read_and_tell(self.at.as_deref())?);
         let found: BranchLsn = session.wait(
             session.api.get(&format!("{}/lsn", path_of(&options.branch(&self.branch))?), &query),
         )?;
@@ -658,8 +661,8 @@ pub struct Page {
     file: String,
     /// Block number.
     block: u32,
-    /// As it was at this LSN or time [default: now]
-    #[arg(long, value_name = "LSN|TIME")]
+    /// As it was at this LSN, time or snapshot [default: now]
+    #[arg(long, value_name = "LSN|TIME|@SNAPSHOT")]
     at: Option<String>,
     /// Write the 8192 bytes here [default: standard output]
     #[arg(long, value_name = "FILE")]
@@ -671,7 +674,7 @@ impl Page {
     pub fn run(self, options: &Options) -> anyhow::Result<()> {
         let session = Session::open(options)?;
         let mut query = vec![("file", self.file.clone()), ("block", self.block.to_string())];
-        query.extend(query_for(At::read_and_tell(self.at.as_deref())?));
+        query.extend(query_for(&At::read_and_tell(self.at.as_deref())?));
         let page = session.wait(
             session
                 .api

@@ -17,10 +17,10 @@ pub struct Diff {
     /// The one with the new schema, in the same project. It may be the same branch.
     new: String,
     /// A moment of the first branch [default: now]
-    #[arg(long, value_name = "LSN|TIME")]
+    #[arg(long, value_name = "LSN|TIME|@SNAPSHOT")]
     old_at: Option<String>,
     /// A moment of the second [default: now]
-    #[arg(long, value_name = "LSN|TIME")]
+    #[arg(long, value_name = "LSN|TIME|@SNAPSHOT")]
     new_at: Option<String>,
     /// The database [default: the one that the project was made with, or postgres]
     #[arg(long)]

@@ -3,6 +3,10 @@
 pub mod api_key;
 pub mod archive;
 pub mod audit;
+pub mod backup;
+mod backup_restore;
+mod backup_source;
+mod backup_verify;
 pub mod branch;
 mod branch_script;
 mod clients;
@@ -47,6 +51,7 @@ pub mod safekeeper;
 pub mod scrub;
 pub mod service;
 mod size;
+pub mod snapshot;
 mod source_server;
 mod space;
 pub mod spelling;
@@ -124,6 +129,18 @@ impl Options {
     pub fn project(&self) -> &str {
         let of_key = || self.api().and_then(|_| ApiKey::project_in(&API_KEY));
         self.named_project().or_else(of_key).unwrap_or(DEFAULT_PROJECT)
+    }
+
+    /// The options for another cluster on this machine, about which nothing is asked.
+    fn for_dir(&self, dir: &Path) -> Options {
+        Options {
+            dir: dir.into(),
+            project: None,
+            api: None,
+            ca_file: None,
+            json: self.json,
+            yes: true,
+        }
     }
 
     /// The project that the user has named, if any.

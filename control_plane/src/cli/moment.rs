@@ -5,6 +5,7 @@ use std::fmt;
 use std::io::IsTerminal as _;
 
 use anyhow::bail;
+use catalog::branch_name::SNAPSHOT_SIGN;
 use control::branches::retention_settings::SECONDS_MAX;
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, Zoned};
@@ -14,7 +15,7 @@ use crate::cli::timestamp::{self, Refusal};
 use crate::cli::{duration, warn};
 
 /// A moment of a branch's history.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum At {
     /// The end of its WAL. No time is sent for it, since another host's clock may be behind this
     /// one.
@@ -23,6 +24,8 @@ pub enum At {
     Lsn(Lsn),
     /// A time.
     Time(Timestamp),
+    /// A snapshot, with its sign.
+    Snapshot(String),
 }
 
 impl At {
@@ -31,6 +34,9 @@ impl At {
         let text = text.unwrap_or("now").trim();
         if text.eq_ignore_ascii_case("now") {
             return Ok(At::Now);
+        }
+        if text.starts_with(SNAPSHOT_SIGN) {
+            return Ok(At::Snapshot(text.into()));
         }
         if let Ok(lsn) = text.parse() {
             return Ok(At::Lsn(lsn));
@@ -41,7 +47,8 @@ impl At {
             Err(Refusal::Advice(advice)) => bail!("the time '{text}' cannot be used: {advice}"),
             Err(Refusal::NoTime) => bail!(
                 "'{text}' is neither an LSN like 0/16B3748 nor a time like \"2026-11-22 \
-                 10:00:00+01\", \"yesterday 17:30\" or \"5 minutes ago\""
+                 10:00:00+01\", \"yesterday 17:30\" or \"5 minutes ago\". A snapshot is written \
+                 @NAME"
             ),
         }
     }
@@ -57,11 +64,12 @@ impl At {
     }
 
     /// As the management API takes it.
-    pub fn for_api(self) -> Option<String> {
+    pub fn for_api(&self) -> Option<String> {
         match self {
             At::Now => None,
             At::Lsn(lsn) => Some(lsn.to_string()),
             At::Time(time) => Some(time.to_string()),
+            At::Snapshot(name) => Some(name.clone()),
         }
     }
 }
@@ -70,6 +78,7 @@ impl fmt::Display for At {
     fn fmt(&self, output: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             At::Now => write!(output, "now"),
+            At::Snapshot(name) => write!(output, "{name}"),
             At::Lsn(lsn) => write!(output, "{lsn}"),
             At::Time(time) => {
                 write!(output, "{}", time.to_zoned(TimeZone::system()).strftime("%F %T%.f%:z"))
@@ -180,6 +189,7 @@ mod tests {
     fn a_moment_is_read_as_it_is_printed() {
         for at in [
             At::Now,
+            At::Snapshot("@v1".into()),
             At::Lsn(Lsn(0x16B_3748)),
             At::Time("2026-11-22T10:00:00.123Z".parse().unwrap()),
         ] {

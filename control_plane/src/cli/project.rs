@@ -15,6 +15,7 @@ use indicatif::BinaryBytes;
 use types::Major;
 
 use crate::cli::branch_script::Script;
+use crate::cli::operations::restore_project::Restore;
 use crate::cli::{
     Options, Session, confirm, duration, endpoint, history, moment, print, print_json, print_table,
     project_path, size, warn, word,
@@ -88,6 +89,8 @@ pub enum Project {
         #[arg(long)]
         now: bool,
     },
+    /// Make a project from a backup of one, with all its branches and their history.
+    Restore(Restore),
     /// Bring a deleted project back.
     Recover {
         /// The project.
@@ -203,6 +206,7 @@ impl Project {
         let session = Session::open(options)?;
         let (project, text) = match self {
             Project::List { prefix } => return list(&session, prefix, options.json),
+            Project::Restore(restore) => return restore.run(&session, options),
             Project::Script(script) => return script.run(&session, options),
             Project::Create {
                 name,

@@ -47,8 +47,9 @@ pub struct Psql {
     /// The branch.
     #[arg(default_value = "main")]
     branch: String,
-    /// Read it as it was at this LSN or time: on a branch of its own, which is deleted afterwards.
-    #[arg(long, value_name = "LSN|TIME", conflicts_with = "replica")]
+    /// Read it as it was at this LSN, time or snapshot: on a branch of its own, which is deleted
+    /// afterwards.
+    #[arg(long, value_name = "LSN|TIME|@SNAPSHOT", conflicts_with = "replica")]
     at: Option<String>,
     #[command(flatten)]
     which: Which,

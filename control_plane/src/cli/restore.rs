@@ -42,7 +42,7 @@ use crate::cli::safekeeper::warn_of_new_beginning;
 use crate::cli::{Options, Session, block_on, confirm, moment, print, print_table, psql, warn};
 
 /// Exists in the cluster's directory until the restore is finished.
-const UNFINISHED_FILE: &str = "restoring";
+pub const UNFINISHED_FILE: &str = "restoring";
 /// A store of an earlier version does not say how much history the cluster kept. With ten years,
 /// none is deleted.
 const UNKNOWN_RETENTION_SECONDS: u64 = 3650 * 24 * 3600;
@@ -61,23 +61,34 @@ pub struct RestoredBranch {
     last_commit: Option<Timestamp>,
 }
 
-/// Brings the cluster in `new.object_store` back into `options.dir`. `tenant` names it if the store
-/// has several. Without `force`, a cluster that still writes there is refused.
+/// What a store is, from which a cluster comes back.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Origin {
+    /// That of the cluster itself.
+    Own {
+        /// The cluster, if the store has several.
+        tenant: Option<TenantId>,
+        /// Without this, a cluster that still writes there is refused.
+        force: bool,
+    },
+    /// One that was just filled from a backup. The original may go on.
+    Backup,
+    /// The same for a cluster that no client will use.
+    Trial,
+}
+
+/// Brings the cluster in `new.object_store` back into `options.dir`.
 ///
 /// Returns once the first project is back. Any other serves as soon as it is asked for.
-pub fn run(
-    options: &Options,
-    mut new: NewCluster,
-    tenant: Option<TenantId>,
-    force: bool,
-) -> anyhow::Result<Restored> {
+pub fn run(options: &Options, mut new: NewCluster, from: Origin) -> anyhow::Result<Restored> {
     let url =
         object_store_url(new.object_store.as_deref().context("--restore needs --object-store")?)?;
     let marker = options.dir.join(UNFINISHED_FILE);
 
     if !Cluster::exists(&options.dir) {
+        let tenant = if let Origin::Own { tenant, .. } = from { tenant } else { None };
         let stored = block_on(inspect(&url, tenant))?;
-        if !force {
+        if let Origin::Own { force: false, .. } = from {
             block_on(refuse_if_running(&url, stored.tenant_id))?;
         }
 
@@ -86,7 +97,7 @@ pub fn run(
              30 s of its next commit, and what it has not stored by now is lost.",
             stored.tenant_id
         );
-        confirm::ask(options, || Ok(Some(question)))?;
+        confirm::ask(options, || Ok(matches!(from, Origin::Own { .. }).then_some(question)))?;
 
         std::fs::create_dir_all(&options.dir)?;
         write_private(&marker, "")?;
@@ -108,13 +119,13 @@ pub fn run(
     session.block_on(founding::replace_nodes(session.cluster()?, bucket.clone()))?;
     session.block_on(control_plane_process::start(session.cluster()?))?;
 
-    begin_recovery(&session)?;
+    begin_recovery(&session, from)?;
     // The commit of a new password must not count as the last one.
     let mut restored = Restored::default();
     restored.await_project(&session, DEFAULT_PROJECT)?;
     let rosters =
         session.block_on(RosterStore::of_tenant(bucket, session.cluster()?.settings.tenant_id))?;
-    if !key.fits(&rosters.get()) {
+    if !key.fits(&rosters.get()) && from != Origin::Trial {
         set_new_password(&session, options, &rosters, key)?;
     }
 
@@ -235,11 +246,14 @@ async fn choose_catalog(
 }
 
 /// Starts the storage roles, and decides to go on without the old safekeepers.
-fn begin_recovery(session: &Session) -> anyhow::Result<()> {
+fn begin_recovery(session: &Session, from: Origin) -> anyhow::Result<()> {
     match session.block_on(session.api.post::<ClusterStatus>("/v1/up?only_active=true", &())) {
         Err(error) if error.has_code(ErrorCode::QuorumLost) => {
-            let leaving = session.api.post::<Vec<String>>("/v1/imports/leave", &());
-            session.wait(leaving)?.iter().for_each(warn);
+            // A copy has left its sources already, and their slots are the original's.
+            if let Origin::Own { .. } = from {
+                let leaving = session.api.post::<Vec<String>>("/v1/imports/leave", &());
+                session.wait(leaving)?.iter().for_each(warn);
+            }
             let path = "/v1/safekeepers/recover?no_wait=true";
             session.wait(session.api.post::<Vec<Recovered>>(path, &())).map(drop)
         }
@@ -401,7 +415,7 @@ fn set_new_password(
 }
 
 /// Says up to which moment each branch is there.
-pub fn print_branches(restored: &[RestoredBranch]) -> anyhow::Result<()> {
+pub fn print_branches(restored: &[RestoredBranch], from: Origin) -> anyhow::Result<()> {
     let row = |branch: &RestoredBranch| {
         let last_commit = branch.last_commit.map_or_else(|| "none".into(), moment::in_words);
         vec![branch.branch.clone(), last_commit, branch.lsn.to_string()]
@@ -410,5 +424,13 @@ pub fn print_branches(restored: &[RestoredBranch]) -> anyhow::Result<()> {
         &["BRANCH", "LAST COMMIT", "RESUMES AT"],
         &restored.iter().map(row).collect::<Vec<_>>(),
     )?;
-    print("What was committed later had not reached the object store, and is lost.\n")
+    print(match from {
+        Origin::Own { .. } => {
+            "What was committed later had not reached the object store, and is lost.\n"
+        }
+        Origin::Backup | Origin::Trial => {
+            "Backups, refreshes, following, expiry, subscriptions and pg_cron are on hold. Once \
+             the original is gone, 'varve backup resume' turns them on.\n"
+        }
+    })
 }

@@ -41,8 +41,8 @@ pub struct Run {
     /// The branch whose data the command gets.
     #[arg(long, default_value = "main", value_name = "BRANCH")]
     from: String,
-    /// As it was at this LSN or time.
-    #[arg(long, value_name = "LSN|TIME")]
+    /// As it was at this LSN, time or snapshot.
+    #[arg(long, value_name = "LSN|TIME|@SNAPSHOT")]
     at: Option<String>,
     /// Fail if its data, that of an imported project's 'main', is older than this, such as 36h.
     #[arg(long, value_name = "DURATION", value_parser = duration::seconds, conflicts_with = "at")]

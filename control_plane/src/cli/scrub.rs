@@ -31,7 +31,7 @@ impl Scrub {
         let scrub = if self.status {
             session.wait(session.api.get(PATH, &[]))?
         } else {
-            follow(&session, session.wait(session.api.post(PATH, &()))?)?
+            scrub_and_repair(&session)?
         };
 
         if options.json {
@@ -42,6 +42,32 @@ impl Scrub {
         let is_well = scrub.damaged.is_empty() && scrub.trouble.is_none();
         Ok(if is_well { ExitCode::SUCCESS } else { ExitCode::FAILURE })
     }
+}
+
+/// Runs a scrub. If the backups have what it finds damaged, a second one confirms that repair.
+fn scrub_and_repair(session: &Session) -> anyhow::Result<scrub::Scrub> {
+    let run = || follow(session, session.wait(session.api.post(PATH, &()))?);
+    let first = run()?;
+    if first.damaged.is_empty() {
+        return Ok(first);
+    }
+    match session.block_on(session.api.post::<Vec<String>>("/v1/scrub/repair", &())) {
+        Ok(keys) if !keys.is_empty() => {
+            let mut second = run()?;
+            let is_gone =
+                |old: &scrub::Damage| second.damaged.iter().all(|new| new.object != old.object);
+            let message = String::from("the backup's copy has taken its place");
+            let replaced = first.damaged.into_iter().filter(is_gone);
+            let replaced = replaced.map(|old| scrub::Damage { message: message.clone(), ..old });
+            second.repaired.extend(replaced.chain(first.repaired));
+            return Ok(second);
+        }
+        Err(error) if !error.is_not_found() => {
+            warn(format_args!("the backups cannot be used: {error}"))
+        }
+        _ => {}
+    }
+    Ok(first)
 }
 
 /// Waits for the end of a scrub, and shows its progress.

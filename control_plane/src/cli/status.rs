@@ -7,6 +7,7 @@ use catalog::roster::NodeState;
 use control::endpoints::sleep::SleepStatus;
 use control::status::findings::ClusterProblem;
 use control::status::nodes::NodeStatus;
+use control::status::plan::PlanStatus;
 use control::status::proxy::ProxyStatus;
 use control::status::{BranchStatus, ClusterStatus};
 use node::processes::api_client::CallError;
@@ -107,6 +108,9 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
         )?;
     }
 
+    if let Some(backup) = &status.backup {
+        print(format_args!("\n{}", super::backup::in_words(backup)))?;
+    }
     print_sleep(&status.sleep)?;
     // One that has stopped is among the problems.
     for import in status.imports.iter().filter(|import| !import_state::is_stopped(import)) {
@@ -118,9 +122,13 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
         super::operations::print_all(&status.operations)?;
     }
 
-    for (heading, entries) in
-        [("Doing", &status.plan.actions), ("Waiting to", &status.plan.waiting)]
-    {
+    print_plan(&status.plan)?;
+    print_notices(&status.notices)?;
+    status.problems.iter().try_for_each(|problem| print(format_args!("\n! {}", as_typed(problem))))
+}
+
+fn print_plan(plan: &PlanStatus) -> anyhow::Result<()> {
+    for (heading, entries) in [("Doing", &plan.actions), ("Waiting to", &plan.waiting)] {
         if !entries.is_empty() {
             print(format_args!("\n{heading}:"))?;
         }
@@ -131,9 +139,7 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
             print(format_args!("  and {} more: --json lists all", entries.len() - PLAN_LINES_MAX))?;
         }
     }
-
-    print_notices(&status.notices)?;
-    status.problems.iter().try_for_each(|problem| print(format_args!("\n! {}", as_typed(problem))))
+    Ok(())
 }
 
 fn print_notices(notices: &[ClusterProblem]) -> anyhow::Result<()> {

@@ -9,7 +9,7 @@ use catalog::addresses::with_port;
 use catalog::roles::{CONTROL_PLANE, PAGESERVER, Role};
 use catalog::store::roster_store;
 use catalog::{MAIN, branch_name};
-use clap::Args;
+use clap::{ArgGroup, Args};
 use control::branches::retention_settings::Period;
 use control::endpoints::{Endpoint, EndpointState};
 use control::status::ClusterStatus;
@@ -17,7 +17,7 @@ use control::status::machine_status::MachineStatus;
 use futures::StreamExt as _;
 use indicatif::ProgressBar;
 use node::directory::cluster::{
-    Cluster, HISTORY_KEY, MOVING_FILE, NewCluster, history_in, object_store_url,
+    Cluster, HISTORY_KEY, MOVING_FILE, NewCluster, OBJECTS_DIR, history_in, object_store_url,
 };
 use node::directory::networks::ListenAddress;
 use node::directory::postgres;
@@ -29,11 +29,13 @@ use tokio::signal::unix::{SignalKind, signal};
 use types::{Major, TenantId};
 use wire::problems::ProblemCode;
 
+use crate::cli::backup_source::{self, Secrets};
 use crate::cli::connection_string::with_right_password;
 use crate::cli::down::Down;
-use crate::cli::restore::{self, RestoredBranch};
+use crate::cli::restore::{self, Origin, RestoredBranch};
 use crate::cli::{
-    Options, Session, as_typed, confirm, doctor, duration, print, print_json, waiting, warn,
+    Options, Session, as_typed, backup_restore, confirm, doctor, duration, print, print_json,
+    waiting, warn,
 };
 
 /// Endpoints that start at the same time.
@@ -45,6 +47,8 @@ const NOWHERE: &str = "none";
 
 /// Options of `varve up`.
 #[derive(Args, Default)]
+#[command(group = ArgGroup::new("restoring").args(["restore", "restore_from"]))]
+#[command(mut_group("Secrets", |group| group.requires("restore_from")))]
 pub struct Up {
     /// Where a new cluster keeps its data for the long term: a folder or s3://BUCKET/PREFIX
     /// [default: DIR/objects]
@@ -85,8 +89,17 @@ pub struct Up {
     /// With --restore: do not watch the store first for signs that the old cluster still runs
     #[arg(long, requires = "restore")]
     force: bool,
-    /// With --restore: do not wait for the further projects. Each serves as soon as it is asked for
-    #[arg(long, requires = "restore")]
+    /// Make the cluster from its backups in this store, which is only read. --object-store must be
+    /// empty. The original may go on running
+    #[arg(long, value_name = "s3://...|DIR")]
+    restore_from: Option<String>,
+    /// With --restore-from: the newest backup that had ended by then [default: the newest]
+    #[arg(long, value_name = "TIME", requires = "restore_from")]
+    at: Option<String>,
+    #[command(flatten)]
+    secrets: Secrets,
+    /// With a restore: do not wait for the further projects. Each serves as soon as it is asked for
+    #[arg(long, requires = "restoring")]
     no_wait: bool,
     /// Stay until SIGTERM or SIGINT, and then stop the cluster, as a container's command must
     #[arg(long)]
@@ -151,10 +164,11 @@ impl Up {
     /// Returns once `main` accepts connections, and every other endpoint that ran before was
     /// started or failed to start.
     fn start_and_print(mut self, options: &Options) -> anyhow::Result<()> {
-        let restored = self
-            .restore
-            .map(|tenant| restore::run(options, self.new_cluster(), tenant, self.force))
-            .transpose()?;
+        let damage = self.fill_from_backup(options)?;
+        let own = self.restore.map(|tenant| Origin::Own { tenant, force: self.force });
+        let from = own.or(self.restore_from.is_some().then_some(Origin::Backup));
+        let restored =
+            from.map(|from| restore::run(options, self.new_cluster(), from)).transpose()?;
         self.object_store.take_if(|_| restored.is_some());
         ensure!(
             !restore::is_unfinished(&options.dir),
@@ -163,7 +177,9 @@ impl Up {
         );
 
         let ready = self.start(options);
-        let Some(mut restored) = restored else { return self.print_ready(ready?, options) };
+        let Some((mut restored, from)) = restored.zip(from) else {
+            return self.print_ready(ready?, options);
+        };
         let ready = match ready {
             // The damage of `main` has been named, and holds up no other project.
             Err(_) if !restored.has_main() => Ready::of(&Cluster::open(&options.dir)?, None),
@@ -173,14 +189,34 @@ impl Up {
             restored.await_others(options)?;
         }
         if !options.json {
-            restore::print_branches(&restored.branches)?;
+            restore::print_branches(&restored.branches, from)?;
         }
         self.print_ready(Ready { restored: Some(restored.branches), ..ready }, options)?;
         ensure!(
             restored.failures == 0 || self.foreground,
             "the cluster serves, but not all branches are back: 'varve status' names the others"
         );
+        ensure!(
+            damage.is_empty() || self.foreground,
+            "the cluster serves, but the backup was not whole: {}",
+            damage[0]
+        );
         Ok(())
+    }
+
+    /// Fills the object store for `--restore-from`. Returns the damage of that backup.
+    fn fill_from_backup(&mut self, options: &Options) -> anyhow::Result<Vec<String>> {
+        let Some(store) = &self.restore_from else { return Ok(vec![]) };
+        let own = std::path::absolute(options.dir.join(OBJECTS_DIR))?;
+        let url =
+            object_store_url(self.object_store.get_or_insert_with(|| own.display().to_string()))?;
+        if Cluster::exists(&options.dir) {
+            return Ok(vec![]);
+        }
+        let access = self.secrets.access(store)?;
+        let at = backup_source::time(self.at.as_deref())?;
+        let source = backup_restore::Source { access, at, project: None, is_trial: false };
+        backup_restore::fill(&options.dir, &url, &source)
     }
 
     fn print_ready(&self, mut ready: Ready, options: &Options) -> anyhow::Result<()> {

@@ -32,8 +32,10 @@
 //! matter which of them uploads.
 //!
 //! From the bottom up: `error`, `folder`, `object` (names and compression), `segments`, `pieces`,
-//! `retention` (expiry and size), `read`, `scrub`, `verify`, `restore` (files for stock Postgres).
+//! `retention` (expiry and size), `read`, `scrub`, `verify`, `restore` (files for stock Postgres),
+//! `copying` (for backups).
 
+mod copying;
 mod error;
 mod folder;
 mod object;
@@ -47,6 +49,7 @@ mod segments;
 mod tests;
 mod verify;
 
+pub use copying::{Listed, wal_end};
 pub use error::ArchiveError;
 pub use folder::Archive;
 pub use object::Segment;

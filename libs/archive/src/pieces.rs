@@ -27,7 +27,7 @@ const PIECES_BEFORE_MERGE: usize = 16;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Piece {
     /// Where it begins; zero stands for the segment's start.
-    start_lsn: Lsn,
+    pub(crate) start_lsn: Lsn,
     /// Where it ends.
     pub end_lsn: Lsn,
     pub(crate) object: Object,
@@ -70,7 +70,7 @@ impl Piece {
         self.object.checksum.is_some()
     }
 
-    fn compressed(key: &str) -> Option<Piece> {
+    pub(crate) fn compressed(key: &str) -> Option<Piece> {
         let (from, to) = name_parts(key).get(1)?.split_once('-')?;
         Some(Piece {
             start_lsn: parse_lsn(from)?,
@@ -79,7 +79,7 @@ impl Piece {
         })
     }
 
-    fn plain(key: &str) -> Option<Piece> {
+    pub(crate) fn plain(key: &str) -> Option<Piece> {
         let (name, to, checksum) = match name_parts(key)[..] {
             [name, to] => (name, to, None),
             [name, to, checksum] => (name, to, Some(u32::from_str_radix(checksum, 16).ok()?)),

@@ -101,9 +101,11 @@ impl Folder {
         let shared = self.shared.clone();
         let key = key.to_owned();
         let task = tokio::task::spawn_blocking(move || {
-            work(&shared, &key).map_err(|error| shared.bucket_error(&key, &error).counted())
+            work(&shared, &key).map_err(|error| shared.bucket_error(&key, &error))
         });
-        task.await.map_err(|error| BucketError::Unavailable(error.to_string().into()))?
+        let outcome =
+            task.await.map_err(|error| BucketError::Unavailable(error.to_string().into()));
+        outcome?.map_err(BucketError::counted)
     }
 
     async fn run_put<T: Send + 'static>(

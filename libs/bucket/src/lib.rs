@@ -91,8 +91,14 @@ pub trait Bucket: Send + Sync {
     /// Stores `bytes` under `key` if nothing is there. One of any number of concurrent callers gets
     /// [`Put::Created`].
     async fn put_if_absent(&self, key: &str, bytes: Bytes) -> Result<Put, BucketError>;
-    /// The same for the first `len` bytes of `file`, which are never in memory all at once. `None`
-    /// if this store cannot do that, or the file cannot be read: then nothing was stored.
+    /// Stores `bytes` under a `key` that nobody gives another meaning. The store need not know
+    /// conditional puts.
+    async fn put(&self, key: &str, bytes: Bytes) -> Result<(), BucketError> {
+        self.put_if_absent(key, bytes).await.map(drop)
+    }
+    /// As [`Bucket::put_if_absent`], for the first `len` bytes of `file`, which are never in memory
+    /// all at once. `None` if this store cannot do that, or the file cannot be read: then nothing
+    /// was stored.
     async fn put_file_if_absent(
         &self,
         _key: &str,
@@ -175,6 +181,35 @@ pub async fn open(url: &str) -> Result<Arc<dyn Bucket>, BucketError> {
         ));
     }
     Ok(Arc::new(Folder::open(path.as_ref()).await?))
+}
+
+/// How to reach an S3 server, in place of what the environment says.
+#[derive(Clone, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Credentials {
+    /// As `AWS_ACCESS_KEY_ID`.
+    pub aws_access_key_id: String,
+    /// As `AWS_SECRET_ACCESS_KEY`.
+    pub aws_secret_access_key: String,
+    /// The server, unless it is Amazon's.
+    #[serde(default)]
+    pub endpoint_url: Option<String>,
+    /// `us-east-1` if absent.
+    #[serde(default)]
+    pub region: Option<String>,
+}
+
+/// As [`open`]. With `credentials`, S3 takes nothing from the environment.
+pub async fn open_with(
+    url: &str,
+    credentials: Option<&Credentials>,
+) -> Result<Arc<dyn Bucket>, BucketError> {
+    match (url.strip_prefix("s3://"), credentials) {
+        #[cfg(feature = "s3")]
+        (Some(place), Some(own)) => Ok(Arc::new(S3::with_credentials(place, own)?)),
+        (_, Some(_)) => Err(BucketError::Refused("only an s3:// store takes credentials".into())),
+        (_, None) => open(url).await,
+    }
 }
 
 /// Work that is given a timeout waits for no more requests, one after the other.

@@ -33,21 +33,35 @@ static SLOW_ANSWER: Mutex<Option<(Instant, Duration)>> = Mutex::new(None);
 tokio::task_local! {
     /// For how long objects have been arriving for the work in [`crate::within`].
     pub(crate) static DOWNLOAD_TIME: Cell<Duration>;
+    /// Present within [`uncounted`].
+    static IS_UNCOUNTED: ();
+}
+
+/// Does `work` with another store than the cluster's. Its failures and delays must not be taken for
+/// that one's.
+pub async fn uncounted<T>(work: impl Future<Output = T>) -> T {
+    IS_UNCOUNTED.scope((), work).await
+}
+
+fn is_counted() -> bool {
+    IS_UNCOUNTED.try_with(|()| ()).is_err()
 }
 
 pub(crate) fn count(kind: Kind) {
-    REQUESTS[kind as usize].fetch_add(1, Ordering::Relaxed);
+    REQUESTS[kind as usize].fetch_add(is_counted().into(), Ordering::Relaxed);
 }
 
 pub(crate) fn count_failure() {
-    FAILURES.fetch_add(1, Ordering::Relaxed);
+    FAILURES.fetch_add(is_counted().into(), Ordering::Relaxed);
 }
 
 #[cfg(feature = "s3")]
 pub(crate) fn note_answer(waited: Duration) {
     // One fast answer must not end the wait for work that slow ones have held up.
     let mut last = SLOW_ANSWER.lock();
-    if last.is_none_or(|(at, slowest)| waited >= slowest || at.elapsed() > ANSWER_MEMORY / 2) {
+    let is_outdone =
+        |(at, slowest): (Instant, _)| waited >= slowest || at.elapsed() > ANSWER_MEMORY / 2;
+    if is_counted() && last.is_none_or(is_outdone) {
         *last = Some((Instant::now(), waited));
     }
 }
@@ -57,20 +71,27 @@ pub(crate) fn note_answer(waited: Duration) {
 pub(crate) struct Download {
     began: Instant,
     counted: Duration,
+    /// The bytes that have arrived, and the time that they allow.
+    earned: (usize, Duration),
 }
 
 #[cfg(feature = "s3")]
 impl Download {
     /// The time of a slower one counts only in part, so that a trickle ends as an outage.
     const BYTES_PER_SECOND_MIN: f64 = 16384.0;
+    /// A burst excuses no longer a pause than this.
+    const CREDIT_MAX: Duration = Duration::from_secs(30);
 
     pub(crate) fn begin() -> Download {
-        Download { began: Instant::now(), counted: Duration::ZERO }
+        Download { began: Instant::now(), counted: Duration::ZERO, earned: (0, Duration::ZERO) }
     }
 
     /// Notes that it has `len` bytes by now.
     pub(crate) fn note(&mut self, len: usize) {
-        let longest = Duration::from_secs_f64(len as f64 / Self::BYTES_PER_SECOND_MIN);
+        let (before, earned) = self.earned;
+        let more = Duration::from_secs_f64((len - before) as f64 / Self::BYTES_PER_SECOND_MIN);
+        let longest = (earned + more).min(self.began.elapsed() + Self::CREDIT_MAX);
+        self.earned = (len, longest);
         let more = self.began.elapsed().min(longest).saturating_sub(self.counted);
         self.counted += more;
         let _ = DOWNLOAD_TIME.try_with(|time| time.set(time.get() + more));

@@ -3,6 +3,7 @@
 //! The client repeats failed requests by itself, so "exists" may be the answer to its own earlier
 //! attempt: [`crate::put_once`] sorts that out.
 
+mod encryption;
 mod errors;
 pub(crate) mod http;
 mod observer;
@@ -11,25 +12,31 @@ use std::ops::Range;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use aws_config::SdkConfig;
 use aws_config::environment::EnvironmentVariableRegionProvider;
 use aws_config::meta::region::RegionProviderChain;
 use aws_config::profile::ProfileFileRegionProvider;
+use aws_config::retry::RetryConfig;
+use aws_config::{BehaviorVersion, SdkConfig};
 use aws_sdk_s3::Client;
 use aws_sdk_s3::config::http::HttpResponse;
-use aws_sdk_s3::config::{ProvideCredentials as _, Region, StalledStreamProtectionConfig};
+use aws_sdk_s3::config::{
+    ProvideCredentials as _, Region, SharedCredentialsProvider, StalledStreamProtectionConfig,
+};
 use aws_sdk_s3::error::{ProvideErrorMetadata, SdkError};
+use aws_sdk_s3::operation::put_object::builders::PutObjectFluentBuilder;
 use aws_sdk_s3::primitives::ByteStream;
 use aws_sdk_s3::types::{Delete, Error as KeyError, ObjectIdentifier};
 use aws_types::service_config::ServiceConfigKey;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 
+use self::encryption::Encryption;
 use self::errors::Answer;
 use self::observer::Observer;
 use crate::outage::Cause;
-use crate::{Bucket, BucketError, Put};
+use crate::{Bucket, BucketError, Credentials, Put};
 
+const DEFAULT_REGION: &str = "us-east-1";
 /// The most memory that is set aside for an answer before its bytes arrive.
 const RESERVED_BYTES_MAX: i64 = 16 << 20;
 /// Most keys that S3 takes in one request.
@@ -50,6 +57,7 @@ pub struct S3 {
     /// Empty, or ends in `/`.
     prefix: String,
     observer: Observer,
+    encryption: Encryption,
 }
 
 impl S3 {
@@ -61,7 +69,7 @@ impl S3 {
         // likely not Amazon's, and any region will do.
         let region = RegionProviderChain::first_try(EnvironmentVariableRegionProvider::new());
         let region =
-            region.or_else(ProfileFileRegionProvider::new()).or_else(Region::new("us-east-1"));
+            region.or_else(ProfileFileRegionProvider::new()).or_else(Region::new(DEFAULT_REGION));
         let settings = aws_config::from_env()
             .http_client(http::client(http::TIMEOUT))
             .region(region)
@@ -80,8 +88,26 @@ impl S3 {
         S3::new(place, &settings)
     }
 
-    /// `place` is `BUCKET` or `BUCKET/PREFIX`. Nothing is sent yet.
+    /// Takes nothing from the environment. Nothing is sent yet.
+    pub fn with_credentials(place: &str, own: &Credentials) -> Result<S3, BucketError> {
+        let Credentials { aws_access_key_id: id, aws_secret_access_key: secret, .. } = own;
+        let keys = aws_sdk_s3::config::Credentials::new(id, secret, None, None, "a file");
+        let mut settings = SdkConfig::builder()
+            .behavior_version(BehaviorVersion::latest())
+            .region(Region::new(own.region.clone().unwrap_or_else(|| DEFAULT_REGION.into())))
+            .credentials_provider(SharedCredentialsProvider::new(keys))
+            .retry_config(RetryConfig::standard())
+            .http_client(http::client(http::TIMEOUT));
+        settings.set_endpoint_url(own.endpoint_url.clone());
+        S3::new(place, &settings.build())
+    }
+
+    /// `place` is `BUCKET` or `BUCKET/PREFIX`, perhaps with `?` and an [encryption](Encryption).
+    /// Nothing is sent yet.
     pub fn new(place: &str, settings: &SdkConfig) -> Result<S3, BucketError> {
+        let (place, option) = place.split_once('?').unwrap_or((place, ""));
+        let encryption =
+            Encryption::parse(option).map_err(|why| BucketError::Refused(why.into()))?;
         let (bucket, prefix) = place.split_once('/').unwrap_or((place, ""));
         if bucket.is_empty() {
             return Err(BucketError::Refused("an S3 address is s3://BUCKET/PREFIX".into()));
@@ -97,11 +123,22 @@ impl S3 {
         let observer = Observer::default();
         let config =
             config.force_path_style(has_own_server(settings)).interceptor(observer.clone()).build();
-        Ok(S3 { client: Client::from_conf(config), bucket: bucket.into(), prefix, observer })
+        Ok(S3 {
+            client: Client::from_conf(config),
+            bucket: bucket.into(),
+            prefix,
+            observer,
+            encryption,
+        })
     }
 
     fn key(&self, key: &str) -> String {
         format!("{}{key}", self.prefix)
+    }
+
+    fn put_request(&self, key: &str, bytes: &Bytes) -> PutObjectFluentBuilder {
+        let request = self.client.put_object().bucket(&self.bucket).key(self.key(key));
+        self.encryption.for_put(request).body(ByteStream::from(bytes.clone()))
     }
 
     fn error<E>(&self, key: &str, error: &SdkError<E, HttpResponse>) -> BucketError
@@ -142,6 +179,7 @@ impl S3 {
     async fn read(&self, key: &str, range: Option<String>) -> Result<Bytes, BucketError> {
         let request =
             self.client.get_object().bucket(&self.bucket).key(self.key(key)).set_range(range);
+        let request = self.encryption.for_get(request);
         let mut object = request.send().await.map_err(|error| self.error(key, &error))?;
         let len = object.content_length.unwrap_or(0).clamp(0, RESERVED_BYTES_MAX);
         // Copying each piece as it comes lets the connection use its buffer again.
@@ -279,13 +317,16 @@ where
 #[async_trait]
 impl Bucket for S3 {
     async fn put_if_absent(&self, key: &str, bytes: Bytes) -> Result<Put, BucketError> {
-        let request =
-            || self.client.put_object().bucket(&self.bucket).key(self.key(key)).if_none_match("*");
-        match outlast_throttling(|| request().body(ByteStream::from(bytes.clone())).send()).await {
+        match outlast_throttling(|| self.put_request(key, &bytes).if_none_match("*").send()).await {
             Ok(_) => Ok(Put::Created),
             Err(error) if has_status(&error, 412) => Ok(Put::Exists),
             Err(error) => Err(self.error_of_bucket(key, &error)),
         }
+    }
+
+    async fn put(&self, key: &str, bytes: Bytes) -> Result<(), BucketError> {
+        let answer = outlast_throttling(|| self.put_request(key, &bytes).send()).await;
+        answer.map(drop).map_err(|error| self.error_of_bucket(key, &error))
     }
 
     async fn get(&self, key: &str) -> Result<Bytes, BucketError> {

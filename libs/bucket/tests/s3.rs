@@ -132,6 +132,32 @@ async fn receive(
 }
 
 #[tokio::test]
+async fn the_key_in_an_address_goes_with_each_request_that_needs_it_and_into_no_message() {
+    let (url, heads) = serve(FAST, |_| String::new()).await;
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, format!("{}\n", "00".repeat(32))).unwrap();
+    let customer = format!("encryption-customer-key: {}=", "a".repeat(43));
+    for (option, header, requests) in [
+        ("kms-key=mine".into(), "encryption-aws-kms-key-id: mine", 2),
+        (format!("key-file={}", file.path().display()), &customer, 3),
+    ] {
+        let store = server_at(&url, &format!("p?{option}"), Duration::from_secs(5));
+        store.put_if_absent("a", Bytes::new()).await.unwrap();
+        store.put("a", Bytes::new()).await.unwrap();
+        store.get("a").await.unwrap();
+
+        let heads = std::mem::take(&mut *heads.lock());
+        assert_eq!(
+            heads.iter().filter(|head| head.contains(header)).count(),
+            requests,
+            "{heads:?}"
+        );
+        assert!(heads[0].contains("if-none-match") && !heads[1].contains("if-none-match"));
+        assert!(heads[0].contains("/varve/p/a") && !store.address().contains("AAAA"));
+    }
+}
+
+#[tokio::test]
 async fn an_upload_may_take_as_long_as_it_moves() {
     let (url, heads) = serve(Line { bytes_per_second: 2 << 20, ..FAST }, |_| String::new()).await;
     let timeout = Duration::from_millis(1500);

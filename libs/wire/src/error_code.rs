@@ -106,6 +106,12 @@ error_codes! {
     BranchNameInvalid = "branch_name_invalid" => OTHER_NAME,
     /// Only an ephemeral branch can be renewed.
     BranchNotEphemeral = "branch_not_ephemeral",
+    /// There is no such snapshot.
+    SnapshotNotFound = "snapshot_not_found" => "'varve snapshot list --project PROJECT' shows all",
+    /// The cluster has no store for backups.
+    BackupsOff = "backups_off" => "'varve backup set' names one",
+    /// The store of the backups cannot be used, or has the backups of another cluster or key.
+    BackupStore = "backup_store",
     /// There is no such branch.
     BranchNotFound = "branch_not_found" => "'varve branch list --project PROJECT' shows all",
     /// The branch is protected against the loss of its data.

@@ -229,6 +229,22 @@ problem_codes! {
             "revoke their access to the folder";
     }
 
+    "Backups" {
+        BackupFailing = "backup-failing":
+            "the last backup has failed, or could not copy some projects. Nothing else is affected",
+            "do what the message says; see [backups](backup.md#when-a-backup-fails)";
+        BackupOld = "backup-old":
+            "the last backup that has all projects is much older than its schedule asks for",
+            "see `backup-failing`, or wait for a large backup that is under way";
+        BackupNotPruned = "backup-not-pruned":
+            "expired backups cannot be deleted",
+            "allow deletions in their store, or set `--keep forever`";
+        OnHold = "on-hold":
+            "the data comes from a backup, and its original may still run. Backups, refreshes, \
+             following, expiry, subscriptions and `pg_cron` are off",
+            "once the original is gone, run `varve backup resume`";
+    }
+
     "Pageserver" {
         IngestBehind = "ingest-behind":
             "the pageserver has not applied all committed WAL; starting endpoints wait",

@@ -47,6 +47,8 @@ mod scrub;
 mod upload;
 mod write;
 
+mod timeline_copy;
+
 mod compaction;
 
 mod workers;
@@ -70,4 +72,5 @@ pub use storage::local_copies::CopyStats;
 pub use timeline::space::{Extent, Space};
 pub use timeline::state::TimelineLsns;
 pub use timeline::{Timeline, TimelineStats};
+pub use timeline_copy::{ManifestCopy, Outline};
 pub use types::{Value, Version};

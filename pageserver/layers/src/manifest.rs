@@ -146,6 +146,15 @@ impl Content {
         }
     }
 
+    /// Whether versions may be stored twice. An earlier release may have left a part of a copy,
+    /// which no move of ours completes.
+    pub fn overlap(&self) -> Option<Overlap> {
+        let head = &self.head;
+        let has_copies =
+            head.inherited_until.is_some() && self.tree.has_versions_until(head.base.lsn());
+        head.overlap.or(has_copies.then_some(Overlap::Lasting))
+    }
+
     /// The names of all layers.
     pub fn layer_names(&self) -> BTreeSet<LayerName> {
         self.tree.layers.keys().copied().collect()

@@ -45,6 +45,18 @@ pub struct StoredLayer {
     pub(crate) meta: Arc<LayerMeta>,
 }
 
+impl StoredLayer {
+    /// The bytes of its file.
+    pub fn size(&self) -> u64 {
+        self.meta.size
+    }
+
+    /// Compares every byte of its `file` with a checksum. The error says what is wrong.
+    pub fn verify(&self, file: &[u8]) -> Result<(), String> {
+        format::verify(file, &self.meta)
+    }
+}
+
 impl Scrubber {
     /// Compares one manifest with its checksum.
     pub fn check_manifest(bytes: &[u8]) -> Result<(), String> {

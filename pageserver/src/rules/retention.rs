@@ -106,6 +106,13 @@ impl Retention {
         Ok(())
     }
 
+    /// Forgets the ages and versions of the cluster that it comes from. Its marks count as made
+    /// when the timeline is next opened.
+    pub fn begin_anew(&mut self) {
+        (self.catalog_version, self.moved_with) = (None, None);
+        self.marks.iter_mut().for_each(|mark| mark.age = u64::MAX);
+    }
+
     /// Whether it is time to [add](Retention::add) a mark, in a retention period of `seconds`.
     pub fn wants_mark(&self, age: u64, seconds: u64) -> bool {
         self.marks.last().is_none_or(|last| age >= last.age.saturating_add(mark_spacing(seconds)))

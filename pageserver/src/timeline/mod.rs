@@ -113,6 +113,16 @@ pub fn change_retention_in(
     Ok(all.into())
 }
 
+/// The `attributes` of a manifest from a backup, for a timeline that joins a running cluster.
+pub fn restored_attributes(
+    attributes: &serde_json::Value,
+) -> Result<serde_json::Value, layers::StorageError> {
+    change_retention_in(attributes, |retention| {
+        retention.begin_anew();
+        Ok(())
+    })
+}
+
 /// Why ingest has stopped for good, with a text for people. The timeline's status shows it as
 /// `wire::pageserver::State`.
 #[derive(Clone, Debug, PartialEq, Eq)]

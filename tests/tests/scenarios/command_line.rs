@@ -290,7 +290,7 @@ fn generated_requests_get_described_answers() {
         // No process is added to the quorum, and no role is given an invented address to connect
         // to.
         let operations = if id == "control-plane" {
-            "--exclude-path-regex=^/v1/(safekeepers|imports)$"
+            "--exclude-path-regex=^/v1/(safekeepers|imports|backup)$"
         } else {
             "--include-method=GET"
         };

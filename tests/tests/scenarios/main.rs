@@ -2,6 +2,7 @@
 //! that it is linked once.
 
 mod api_keys;
+mod backups;
 mod branches;
 mod command_line;
 mod compressed_backups;

@@ -10,7 +10,7 @@ use rand::{Rng as _, SeedableRng as _};
 use serde_json::{Value, json};
 
 /// The methods of each route below a project.
-const ROUTES: [(&str, &str); 27] = [
+const ROUTES: [(&str, &str); 32] = [
     ("GET PATCH DELETE", ""),
     ("POST", "/recover"),
     ("GET", "/available_preload_libraries"),
@@ -33,6 +33,11 @@ const ROUTES: [(&str, &str); 27] = [
     ("GET DELETE", "/branches/BRANCH/roles/neondb_owner"),
     ("GET POST", "/branches/BRANCH/roles/neondb_owner/reveal_password"),
     ("POST", "/branches/BRANCH/roles/neondb_owner/reset_password"),
+    ("POST", "/branches/BRANCH/snapshot"),
+    ("GET PUT", "/branches/BRANCH/backup_schedule"),
+    ("GET", "/snapshots"),
+    ("PATCH DELETE", "/snapshots/SNAPSHOT"),
+    ("POST", "/snapshots/SNAPSHOT/restore"),
     ("GET POST", "/endpoints"),
     ("GET PATCH DELETE", "/endpoints/ENDPOINT"),
     ("POST", "/endpoints/ENDPOINT/start"),
@@ -65,15 +70,18 @@ fn each_route_refuses_the_key_and_the_ids_of_another_project() {
     };
 
     let [own, foreign] = [&shop, &blog].map(|made| text(&made["branch"]["id"]));
+    let snapshot =
+        admin.call(&format!("POST /projects/blog/branches/{foreign}/snapshot"), Value::Null);
     // One that each route can read.
     let body = json!({
         "project": {}, "branch": {}, "role": { "name": "x" }, "source_branch_id": own,
         "database": { "name": "x", "owner_name": "neondb_owner" },
-        "endpoint": { "branch_id": own, "type": "read_only" },
+        "endpoint": { "branch_id": own, "type": "read_only" }, "snapshot": {}, "schedule": [],
     });
     for (methods, route) in ROUTES {
         let path = route
             .replace("BRANCH", foreign)
+            .replace("SNAPSHOT", text(&snapshot["snapshot"]["id"]))
             .replace("ENDPOINT", text(&blog["endpoints"][0]["id"]))
             .replace("OPERATION", text(&blog["operations"][0]["id"]));
         for method in methods.split(' ') {
@@ -101,7 +109,7 @@ fn each_route_refuses_the_key_and_the_ids_of_another_project() {
     // The ids of all endpoints and operations follow from that of the cluster.
     let settings = std::fs::read_to_string(cluster.dir.join("cluster.toml")).expect("settings");
     assert!(!settings.contains(&text(&key.get("/users/me")["id"]).replace('-', "")));
-    assert_eq!(status(&key, "GET /projects/shop/snapshots", &Value::Null), 404);
+    assert_eq!(status(&key, "GET /projects/shop/jwks", &Value::Null), 404);
 }
 
 #[test]
@@ -476,7 +484,9 @@ fn nothing_is_left_after_deleting_all(cluster: &Cluster) {
         left.extend(computes.filter(|id| *id != "endpoint-main").map(String::from));
         left.extend(&timelines - &seen(&space));
         let problems = status["problems"].as_array().expect("a list").iter().map(text);
-        left.extend(problems.filter(|one| !one.starts_with("control-plane ended")).map(Into::into));
+        left.extend(
+            problems.filter(|one| !one.starts_with("control-plane: it ended")).map(Into::into),
+        );
         left
     };
     eventually("only main is left", || {

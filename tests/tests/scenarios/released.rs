@@ -217,6 +217,23 @@ fn projects_on_several_pageservers_are_restored_on_one_machine() {
     assert!(cluster.varve(&["scrub"]).contains("0 damaged"));
 }
 
+/// `tests/released/make-backups` has made it.
+#[test]
+fn a_backup_of_format_1_is_restored() {
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("released/backups-1/backups.tar.zst");
+    let content = std::fs::File::open(file).and_then(zstd::Decoder::new).expect("an archive");
+    let dir = tempfile::tempdir().expect("a directory");
+    tar::Archive::new(content).unpack(dir.path()).expect("room for its files");
+    let [store, key] = ["backups", "key"].map(|name| dir.path().join(name).display().to_string());
+    let cluster = Cluster::start(&["--restore-from", &store, "--key-file", &key]);
+
+    assert_eq!(["main", "dev"].map(|name| cluster.sql(name, "TABLE t")), ["3", "2"]);
+    assert_eq!(cluster.sql_at("main", "@first", "TABLE t"), "1");
+    assert_eq!(cluster.json(&["snapshot", "list"])[1]["scheduled"], true);
+    assert_eq!(cluster.json(&["snapshot", "schedule", "dev"])["monthly"], 12);
+    assert_eq!(cluster.json(&["status"])["backup"]["every_seconds"], 3600);
+}
+
 /// What is stored only after rare events. `tests/released/make-extras` says how each came about.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_rare_events_have_stored_is_understood() {

@@ -67,8 +67,8 @@ impl Room {
 
 /// A file without a name that takes `len` bytes, if the disk has the `needed` free space.
 fn allocate(directory: &Path, len: u64, needed: fn(DiskSpace) -> u64) -> io::Result<File> {
-    // A reservation that is too large takes all free space before it fails. Meanwhile, the writes of
-    // other roles on this disk would fail too.
+    // A reservation that is too large takes all free space before it fails. Meanwhile, the writes
+    // of other roles on this disk would fail too.
     let disk = wire::cache::disk_space(directory)?;
     if disk.free < needed(disk) {
         return Err(io::Error::from_raw_os_error(libc::ENOSPC));

@@ -31,7 +31,7 @@ use crate::catalog::Catalog;
 use crate::project::{Project, Projects};
 
 /// The newest format that this program understands.
-pub const FORMAT: u64 = FORMAT_WITH_RECOVERIES;
+pub const FORMAT: u64 = crate::backup::FORMAT_WITH_BACKUPS;
 /// The format for as long as some timeline waits for its recovery. Earlier versions would give that
 /// timeline an empty log.
 const FORMAT_WITH_RECOVERIES: u64 = 8;

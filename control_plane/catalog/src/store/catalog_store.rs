@@ -693,6 +693,21 @@ impl CatalogStore {
     }
 }
 
+/// Gives a store that has no catalog this one, as the beginning of a new epoch. Returns whether it
+/// has the only one there now. Repeating it changes nothing.
+pub async fn put_restored(bucket: &dyn Bucket, mut catalog: Catalog) -> Result<bool, BucketError> {
+    catalog.version += 1;
+    catalog.epoch += 1;
+    catalog.epoch_start = catalog.version;
+    let folder = format!("{}/catalog/", catalog.tenant_id);
+    let key = key(catalog.tenant_id, catalog.version);
+    if bucket.list(&folder, 1).await?.is_empty() {
+        bucket::format::mark(bucket, &catalog.tenant_id.to_string()).await?;
+        bucket.put_if_absent(&key, CatalogFile::write(None, catalog).1).await?;
+    }
+    Ok(bucket.list(&folder, 2).await? == [key])
+}
+
 /// Reads the newest catalog from the object store alone. Returns the timelines of its complete
 /// branches, or what is damaged.
 pub async fn stored_branches(

@@ -126,6 +126,12 @@ pub async fn claim(bucket: &dyn Bucket, tenant_id: TenantId) -> anyhow::Result<(
     Ok(())
 }
 
+/// Gives a store that has no roster this one. Repeating it changes nothing.
+pub async fn put_restored(bucket: &dyn Bucket, roster: &Roster) -> anyhow::Result<()> {
+    bucket.put_if_absent(&key(roster.tenant_id, roster.version), encode(roster).into()).await?;
+    if roster.is_standalone() { Ok(()) } else { claim(bucket, roster.tenant_id).await }
+}
+
 /// The newest roster that was seen, and the only way to change it.
 pub struct RosterStore {
     bucket: Arc<dyn Bucket>,

@@ -12,7 +12,7 @@ use super::scope::{BranchName, InProject, Page, shown};
 use super::{Answer, Shared, to_the_end};
 use crate::branches::restore::{self, Rename, Reset, Restore, Switched};
 use crate::branches::retention_settings::Period;
-use crate::branches::{self, Created, Deleted, Expiry, NewBranch, Protection};
+use crate::branches::{self, Created, Deleted, Expiry, NewBranch, Protection, history};
 use crate::endpoints::Login;
 use crate::postgres::{kept_rows, roles};
 
@@ -134,7 +134,10 @@ pub async fn restore_branch(
     Json(body): Json<Restore>,
 ) -> Answer<Switched> {
     let switching = async move {
-        let passwords = roles::present_passwords(&state, &name, None).await?;
+        let catalog = state.catalog.get().await?;
+        let (source, _) = history::resolve(&catalog, &name, Some(&body.at))?;
+        let snapshot = catalog.branches.named(&source).filter(|own| own.is_snapshot());
+        let passwords = roles::present_passwords(&state, &name, snapshot).await?;
         restore::restore(&state, &name, &body, passwords).await
     };
     to_the_end(switching).await.map(switched)

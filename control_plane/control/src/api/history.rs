@@ -14,7 +14,7 @@ use wire::pageserver::{History, SetHistory};
 use super::scope::{BranchName, InProject};
 use super::{Answer, Shared, to_the_end};
 use crate::branches::branch_reconciler::await_storage;
-use crate::branches::history::{self, Moment};
+use crate::branches::history;
 use crate::branches::retention_settings::{self, Period};
 
 /// A position in a branch's history.
@@ -34,7 +34,7 @@ pub struct BranchLsn {
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 pub struct At {
-    /// An LSN or an RFC 3339 time; the present if absent.
+    /// An LSN, an RFC 3339 time or `@SNAPSHOT`; the present if absent.
     at: Option<String>,
 }
 
@@ -46,7 +46,7 @@ pub struct PageQuery {
     file: String,
     /// Block number.
     block: u32,
-    /// An LSN or an RFC 3339 time; the present if absent.
+    /// An LSN, an RFC 3339 time or `@SNAPSHOT`; the present if absent.
     at: Option<String>,
 }
 
@@ -134,9 +134,9 @@ async fn find_position(
     branch: &str,
     at: Option<&str>,
 ) -> Result<Position, ApiError> {
-    await_storage(state, branch).await?;
-    let branch = state.catalog.get().await?.live_branch(branch)?.clone();
-    let moment: Option<Moment> = at.map(str::parse).transpose()?;
+    let (name, moment) = history::resolve(&*state.catalog.get().await?, branch, at)?;
+    await_storage(state, &name).await?;
+    let branch = state.catalog.get().await?.live_branch(&name)?.clone();
     history::position_at(state, &branch, moment).await
 }
 

@@ -2,6 +2,7 @@
 
 pub(crate) mod access;
 mod activity;
+mod backups;
 mod branches;
 mod cluster;
 mod endpoints;
@@ -17,6 +18,7 @@ mod routes;
 mod safekeepers;
 mod scope;
 mod service;
+mod snapshots;
 pub(crate) mod v2;
 
 use std::sync::Arc;
@@ -125,6 +127,17 @@ type Answer<T> = Result<Json<T>, ApiError>;
         cluster::cluster_space,
         cluster::get_scrub,
         cluster::begin_scrub,
+        backups::repair_from_backup,
+        backups::get_backup,
+        backups::set_backup,
+        backups::end_backups,
+        backups::request_backup,
+        backups::resume,
+        backups::list_backups,
+        snapshots::list_snapshots,
+        snapshots::create_snapshot,
+        snapshots::delete_snapshot,
+        snapshots::schedule_snapshots,
         history::cluster_history,
         history::set_cluster_history,
         history::branch_lsn,
@@ -170,8 +183,17 @@ type Answer<T> = Result<Json<T>, ApiError>;
 struct ApiDoc;
 
 /// What the paths within a project begin with.
-pub const PROJECT_PATHS: [&str; 8] =
-    ["status", "tree", "branches", "space", "history", "endpoints", "config", "problems"];
+pub const PROJECT_PATHS: [&str; 9] = [
+    "status",
+    "tree",
+    "branches",
+    "space",
+    "history",
+    "endpoints",
+    "config",
+    "problems",
+    "snapshots",
+];
 
 /// Describes the routes of the first project once more, for any project.
 struct ForEachProject;

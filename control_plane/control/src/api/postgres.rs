@@ -19,6 +19,7 @@ use super::access::ADDRESS_HEADER;
 use super::permissions::Rights;
 use super::scope::InBranch;
 use super::{Answer, Shared};
+use crate::branches::history;
 use crate::postgres::databases::{self, ChangeDatabase, Database, NewDatabase, Publication};
 use crate::postgres::roles::{self, ChangeRole, NewRole, Role};
 use crate::postgres::schemas::{self, Diff};
@@ -219,8 +220,10 @@ pub async fn diff(
 ) -> Answer<Diff> {
     let catalog = state.catalog.get().await?;
     let base = catalog.live_branch(&branch_name::full(branch.project(), &query.base))?;
-    rights.check_schema(&catalog, &branch)?;
-    rights.check_schema(&catalog, base)?;
+    for (name, at) in [(&branch.name, &query.at), (&base.name, &query.base_at)] {
+        let (read, _) = history::resolve(&catalog, name, at.as_deref())?;
+        rights.check_schema(&catalog, catalog.live_branch(&read)?)?;
+    }
     let base = (base, query.base_at.as_deref());
     let own = (&branch, query.at.as_deref());
     let database = query.database.as_deref().unwrap_or(catalog.database_of(branch.project()));

@@ -8,8 +8,8 @@ use super::access::{Audit, Rule, Rules};
 use super::permissions::Need;
 use super::scope::PROJECT_PREFIX;
 use super::{
-    AppState, activity, branches, cluster, endpoints, history, imports, masking, operations,
-    postgres, projects, refresh, safekeepers, service, v2,
+    AppState, activity, backups, branches, cluster, endpoints, history, imports, masking,
+    operations, postgres, projects, refresh, safekeepers, service, snapshots, v2,
 };
 
 struct Route {
@@ -76,6 +76,8 @@ fn of_cluster() -> Vec<Route> {
         post   "/v1/operations/{id}/switch"         Token   Body    refresh::switch_to_copy;
         get    "/v1/operations/{id}/masking"        Token   Nothing masking::get_secrets;
         post   "/v1/operations/{id}/masking"        Token   Nothing masking::set_up;
+        post   "/v1/operations/{id}/backup"         Token   Nothing backups::plan_restore;
+        post   "/v1/operations/{id}/restored"       Token   Body    backups::add_restored;
         get    "/v1/machine/operations/{id}/output" Token   Nothing operations::output_here;
         post   "/v1/timelines/{id}/findings"        Cluster Nothing imports::record_finding;
         put    "/v1/timelines/{id}/follower"        Cluster Nothing imports::note_progress;
@@ -101,6 +103,14 @@ fn of_cluster() -> Vec<Route> {
         post   "/v1/up"                             Cluster Nothing cluster::up;
         get    "/v1/scrub"                          Cluster Nothing cluster::get_scrub;
         post   "/v1/scrub"                          Cluster Body    cluster::begin_scrub;
+        post   "/v1/scrub/repair"                   Cluster Body    backups::repair_from_backup;
+        get    "/v1/backup"                         Cluster Nothing backups::get_backup;
+        put    "/v1/backup"                         Cluster Request backups::set_backup;
+        delete "/v1/backup"                         Cluster Body    backups::end_backups;
+        post   "/v1/backup/now"                     Cluster Body    backups::request_backup;
+        post   "/v1/backup/resume"                  Cluster Body    backups::resume;
+        get    "/v1/backup/access"                  Token   Nothing backups::get_access;
+        get    "/v1/backups"                        Cluster Nothing backups::list_backups;
         get    "/v1/safekeepers"                    Cluster Nothing safekeepers::list_safekeepers;
         post   "/v1/safekeepers"                    Cluster Body    safekeepers::add_safekeeper;
         post   "/v1/safekeepers/recover"            Cluster Body
@@ -153,6 +163,9 @@ fn of_project() -> Vec<Route> {
         get    "/config"    Project Nothing endpoints::list_config;
         put    "/config"    Member  Body    endpoints::set_config;
         get    "/tree"      Member  Nothing cluster::branch_tree;
+        get    "/snapshots" Member  Nothing snapshots::list_snapshots;
+        post   "/snapshots" Project Body    snapshots::create_snapshot;
+        delete "/snapshots/{snapshot}" Project Body snapshots::delete_snapshot;
     }
 }
 
@@ -172,6 +185,7 @@ fn of_branch() -> Vec<Route> {
         get    "/lsn"                   Member  Nothing history::branch_lsn;
         get    "/page"                  Cluster Nothing history::branch_page;
         put    "/protection"            Project Body    branches::set_protection;
+        put    "/snapshot-schedule"     Project Body    snapshots::schedule_snapshots;
         put    "/connect-out"           Cluster Body    imports::set_connect_out;
         get    "/storage"               Cluster Nothing imports::get_storage;
         get    "/login"                 Creator Request branches::branch_login;
@@ -254,6 +268,10 @@ fn of_neon_project() -> Vec<Route> {
         post   "/endpoints/{endpoint_id}/start"   Creator Body    v2::endpoints::start;
         post   "/endpoints/{endpoint_id}/suspend" Creator Body    v2::endpoints::suspend;
         post   "/endpoints/{endpoint_id}/restart" Creator Body    v2::endpoints::restart;
+        get    "/snapshots"                       Member  Nothing v2::snapshots::list;
+        patch  "/snapshots/{name}"                Project Body    v2::snapshots::change;
+        delete "/snapshots/{name}"                Project Body    v2::snapshots::delete;
+        post   "/snapshots/{name}/restore"        Member  Body    v2::snapshots::restore;
     }
 }
 
@@ -264,7 +282,10 @@ fn of_neon_branch() -> Vec<Route> {
         patch  ""                              Creator Body    v2::branches::change;
         delete ""                              Creator Body    v2::branches::delete;
         post   "/restore"                      Creator Body    v2::branches::restore;
-        post   "/finalize_restore"             Creator Body    v2::branches::finalize_restore;
+        post   "/finalize_restore"             Creator Body    v2::snapshots::finalize;
+        post   "/snapshot"                     Project Body    v2::snapshots::create;
+        get    "/backup_schedule"              Member  Nothing v2::snapshots::get_schedule;
+        put    "/backup_schedule"              Project Body    v2::snapshots::set_schedule;
         post   "/set_as_default"               Project Body    v2::branches::set_as_default;
         post   "/set_as_primary"               Project Body    v2::branches::set_as_default;
         get    "/schema"                       Member  Nothing v2::schemas::get;

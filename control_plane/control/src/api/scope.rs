@@ -58,7 +58,11 @@ impl FromRequestParts<AppState> for BranchName {
         let InProject(project) = InProject::from_request_parts(parts, app).await?;
         let mut variables = variables(parts).await?;
         let name = variables.remove("name").or_else(|| variables.remove("branch"));
-        Ok(BranchName(branch_name::full(&project, &name.unwrap_or_default())))
+        let name = branch_name::full(&project, &name.unwrap_or_default());
+        if branch_name::short(&name).starts_with(branch_name::SNAPSHOT_SIGN) {
+            app.shared.catalog.get().await?.live_branch(&name)?.check_not_snapshot()?;
+        }
+        Ok(BranchName(name))
     }
 }
 
@@ -152,7 +156,8 @@ impl Page {
     /// The page out of a project's branches.
     pub fn of_branches<'a>(&self, catalog: &'a Catalog, project: &str) -> Vec<&'a Branch> {
         let branches = catalog.branches.of_project(project, self.first());
-        self.of(branches.filter(|branch| !branch.deleting), |branch| branch.short_name())
+        let branches = branches.filter(|branch| !branch.deleting && !branch.is_snapshot());
+        self.of(branches, |branch| branch.short_name())
     }
 
     /// The page out of `items`, which are sorted by `name` and begin at [`Page::first`].

@@ -6,6 +6,7 @@ use axum::http::StatusCode;
 use catalog::Catalog;
 use catalog::branch::preparation::Point;
 use catalog::branch::{Branch, Position};
+use catalog::branch_name::{self, SNAPSHOT_SIGN};
 use catalog::import::Consistent;
 use jiff::Timestamp;
 use node::shared::state::SharedState;
@@ -45,10 +46,26 @@ impl FromStr for Moment {
                 ErrorCode::MomentInvalid,
                 format!(
                     "'{text}' is neither an LSN like 0/16B3748 nor a time like \
-                     2026-11-22T10:00:00Z"
+                     2026-11-22T10:00:00Z, nor a snapshot like @NAME"
                 ),
             )
         })
+    }
+}
+
+/// What users mean by the branch `name` at a moment: a full name, and a moment of its history. A
+/// snapshot stands for itself, whichever branch of its project was named.
+pub fn resolve(
+    catalog: &Catalog,
+    name: &str,
+    at: Option<&str>,
+) -> Result<(String, Option<Moment>), ApiError> {
+    match at.filter(|at| at.starts_with(SNAPSHOT_SIGN)) {
+        Some(at) => {
+            catalog.live_branch(name)?;
+            Ok((catalog.snapshot(branch_name::project(name), at)?.name.clone(), None))
+        }
+        None => Ok((name.into(), at.map(str::parse).transpose()?)),
     }
 }
 

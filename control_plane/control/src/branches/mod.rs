@@ -15,6 +15,7 @@ pub(crate) mod initdb;
 pub mod restore;
 pub(crate) mod retention_reconciler;
 pub mod retention_settings;
+pub mod snapshots;
 pub mod space;
 
 use std::collections::BTreeMap;
@@ -26,7 +27,7 @@ use catalog::branch::{Branch, Placement, Stage};
 use catalog::endpoint_options::EndpointOptions;
 use catalog::roles::EndpointKind;
 use catalog::settings::Settings;
-use catalog::{Catalog, MAIN, branch_name};
+use catalog::{Catalog, CatalogError, MAIN, branch_name};
 use jiff::Timestamp;
 use node::shared::blocking::internal;
 use node::shared::state::SharedState;
@@ -65,7 +66,7 @@ pub struct NewBranch {
     /// The branch that it comes from; `main` if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub from: Option<String>,
-    /// The branch point: an LSN or an RFC 3339 time; the present if absent.
+    /// The branch point: an LSN, an RFC 3339 time or `@SNAPSHOT`; the present if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub at: Option<String>,
     /// For a temporary view of the past. The branch is deleted when its client stops renewing it.
@@ -118,6 +119,36 @@ pub struct Extras {
     pub ttl_seconds: Option<u64>,
     /// See [`Branch::protected`].
     pub is_protected: bool,
+    /// What it is.
+    pub sort: Sort,
+}
+
+/// What [`create`] makes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Sort {
+    /// A branch.
+    #[default]
+    Branch,
+    /// A snapshot that a user has asked for.
+    Snapshot,
+    /// One that a schedule has.
+    ScheduledSnapshot,
+}
+
+impl Sort {
+    /// Whether there may be a new one with this full name.
+    fn check(self, catalog: &Catalog, name: &str, ephemeral: bool) -> Result<(), CatalogError> {
+        let project = branch_name::project(name);
+        match self {
+            Sort::Branch => {
+                catalog.check_new_name(name).and(catalog.check_room_for(project, ephemeral))
+            }
+            Sort::Snapshot => {
+                catalog.check_new_snapshot(name).and(catalog.check_room_for_snapshot(project))
+            }
+            Sort::ScheduledSnapshot => catalog.check_new_snapshot(name),
+        }
+    }
 }
 
 /// A branch that has just been made.
@@ -169,12 +200,9 @@ pub async fn create(
     check_seconds(new.expires_seconds)?;
     let name = branch_name::full(project, &new.name);
     let from = branch_name::full(project, new.from.as_deref().unwrap_or(MAIN));
-    let check = |catalog: &Catalog| {
-        catalog.check_new_name(&name)?;
-        catalog.check_room_for(project, new.ephemeral)
-    };
+    let check = |catalog: &Catalog| new.extras.sort.check(catalog, &name, new.ephemeral);
 
-    let moment: Option<Moment> = new.at.as_deref().map(str::parse).transpose()?;
+    let (from, moment) = history::resolve(&*state.catalog.get().await?, &from, new.at.as_deref())?;
     let mut warning = None;
     state.catalog.get().await?.check_restored(project)?;
     let major = state.catalog.get().await?.system(project).postgres_version;
@@ -207,10 +235,13 @@ pub async fn create(
         if new.new_passwords || new.extras.is_protected {
             state.raise_format(catalog, catalog::FORMAT_WITH_PROJECTS)?;
         }
+        if new.extras.sort != Sort::Branch {
+            state.raise_format(catalog, catalog::backup::FORMAT_WITH_BACKUPS)?;
+        }
         // Another control plane may have deleted or restored it.
         let present = catalog.same_branch(&parent)?.clone();
         if present.recovery != parent.recovery {
-            return Err(catalog::CatalogError::Changed(from.clone()).into());
+            return Err(CatalogError::Changed(from.clone()).into());
         }
         let password = password.clone().or_else(|| parent.password.clone());
         let Extras { created_by, annotations, endpoints, ttl_seconds, .. } = new.extras.clone();
@@ -218,8 +249,15 @@ pub async fn create(
         // A view of the past shows what its parent has had, to those who may read the parent.
         let runs_script = created_by.is_some() || !(new.ephemeral || new.without_script);
         let purpose = Purpose::Create { schema_only: new.schema_only, runs_script };
+        // What comes from a snapshot comes from that moment of the snapshot's branch.
+        let (parent_id, branched_at) = if present.is_snapshot() {
+            (present.parent_id, present.branched_at.or(Some(present.created_at)))
+        } else {
+            (Some(present.branch_id), moment.and_then(Moment::time))
+        };
         let mut branch = Branch {
-            parent_id: Some(present.branch_id),
+            parent_id,
+            is_scheduled: new.extras.sort == Sort::ScheduledSnapshot,
             ephemeral: new.ephemeral,
             settings: config::merge(present.settings, &new.extras.settings)?,
             created_by,
@@ -228,7 +266,7 @@ pub async fn create(
             protected: new.extras.is_protected,
             size: catalog.clients_of(project).default_size,
             ttl_seconds,
-            branched_at: moment.and_then(Moment::time),
+            branched_at,
             history_seconds: new.history_seconds,
             expires_at: new.expires_seconds.map(from_now),
             has_own_passwords: new.new_passwords || parent.has_own_passwords,

@@ -41,7 +41,7 @@ use crate::endpoints::Paused;
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Restore {
-    /// An LSN or an RFC 3339 time of its history.
+    /// An LSN or an RFC 3339 time of its history, or `@SNAPSHOT`.
     pub at: String,
     /// The name of a new branch that keeps the current state. Without it, everything after `at` is
     /// deleted.
@@ -116,8 +116,10 @@ pub async fn restore(
     passwords: Passwords,
 ) -> Result<Switched, ApiError> {
     let branch = find(state, name).await?;
-    let at = Some(restore.at.parse()?);
-    replace_timeline(state, &branch, &branch, at, restore.keep_as.as_deref(), passwords).await
+    let catalog = state.catalog.get().await?;
+    let (source, at) = history::resolve(&catalog, name, Some(&restore.at))?;
+    let source = if at.is_some() { &branch } else { catalog.live_branch(&source)? };
+    replace_timeline(state, &branch, source, at, restore.keep_as.as_deref(), passwords).await
 }
 
 /// Makes a branch what a `source` in its project was `at` a moment, or is now.

@@ -20,9 +20,10 @@ use wire::http::ApiError;
 use wire::problems::ProblemCode;
 use wire::request_id::RequestId;
 
+use crate::branches::snapshots;
 use crate::imports::comparison;
 use crate::startup::up;
-use crate::usage;
+use crate::{backups, usage};
 
 /// The poll interval while nothing changes: plans also depend on time.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -79,6 +80,8 @@ pub async fn run(state: Arc<SharedState>) {
             () = node.until(|view| (!view.is_in_control()).then_some(())) => {}
             () = observer::run(&state) => unreachable!("observing never ends"),
             () = Box::pin(comparison::run(&state)) => unreachable!("comparing never ends"),
+            () = Box::pin(backups::job::run(&state)) => unreachable!("backups never end"),
+            () = Box::pin(snapshots::run(&state)) => unreachable!("schedules never end"),
             error = executor.follow_plan() => {
                 // Actions are cancelled only when the process ends.
                 if error.is_panic() {

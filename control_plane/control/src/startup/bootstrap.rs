@@ -51,6 +51,7 @@ pub async fn create_unless_done(state: &SharedState, members: Vec<Member>) -> Re
         settings: Default::default(),
         limits: Default::default(),
         branch_script: None,
+        hold: None,
     };
     let mut catalog = Catalog::new(state.cluster.settings.tenant_id, quorum, first, main.clone());
 

@@ -1,5 +1,6 @@
 //! One picture of the whole cluster, and everything that is wrong in it.
 
+mod backups;
 pub mod findings;
 pub(crate) mod imports;
 pub mod machine_status;
@@ -36,6 +37,7 @@ use wire::http::ApiError;
 use wire::problems::{Problem, ProblemCode};
 use wire::{pageserver, safekeeper};
 
+use crate::backups::BackupStatus;
 use crate::endpoints::sleep::{self, SleepStatus};
 use crate::imports::{ImportInfo, progress};
 use crate::operations::{self, OperationInfo};
@@ -72,6 +74,9 @@ pub struct ClusterStatus {
     /// The projects that are being imported, or follow a source.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub imports: Vec<ImportInfo>,
+    /// How the backups stand, unless they are off.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backup: Option<BackupStatus>,
     /// The background work of all nodes.
     #[serde(default)]
     pub jobs: Vec<JobStatus>,
@@ -268,6 +273,7 @@ async fn collect_with(
     let nodes = state.node.decide(|view, history, _| check_nodes(view, history, &mut findings));
     let plan = plan::describe(&state.node, &mut findings);
 
+    let backup = catalog.as_ref().and_then(|catalog| crate::backups::describe(state, catalog));
     let mut timelines = Vec::new();
     let wal_segment_size = catalog.as_ref().map_or(0, |catalog| catalog.first.wal_segment_size);
     if let (Some(catalog), Some((safekeepers, pageservers))) = (&catalog, storage) {
@@ -299,6 +305,7 @@ async fn collect_with(
         check_lags(state, catalog, &timelines, &mut findings);
         imports::check_unfinished(state, catalog, &mut findings);
         imports::check_refreshes(catalog, &mut findings);
+        backups::check(catalog, backup.as_ref(), &mut findings, &mut notices);
         findings.excuse_recoveries(catalog);
         findings.name_projects(catalog);
     }
@@ -330,6 +337,7 @@ async fn collect_with(
         proxies,
         sleep,
         jobs,
+        backup,
         imports,
         operations: operations.filter(|one| one.ended_at.is_none()).collect(),
         timelines,
@@ -403,7 +411,7 @@ pub async fn metrics(state: &SharedState) -> Result<String, ApiError> {
     text += &single("varve_endpoints_asleep", "Endpoints that sleep on this node", asleep);
     let waiting = state.catalog.get().await.map_or(0, |catalog| catalog.unrecovered().count());
     text += &single("varve_timelines_unrecovered", "Timelines that wait for a recovery", waiting);
-    Ok(text + &usage::metrics(state))
+    Ok(text + &backups::metrics(status.backup.as_ref()) + &usage::metrics(state))
 }
 
 fn describe_timelines(

@@ -68,8 +68,19 @@ pub struct SharedState {
     pub source_positions: SharedQuestions<Result<Identity, String>>,
     /// This node's own certificate for clients.
     pub made_certificate: Mutex<MadeCertificate>,
+    /// Known only while this node is in control.
+    pub backup_attempt: Mutex<BackupAttempt>,
 
     process_locks: NamedLocks,
+}
+
+/// What the catalog does not say of backups.
+#[derive(Clone, Debug, Default)]
+pub struct BackupAttempt {
+    /// While one runs: the bytes that it has copied, and those that it knows of.
+    pub progress: Option<(u64, u64)>,
+    /// If the last one has failed: the request that it was for, and why.
+    pub failure: Option<(u64, String)>,
 }
 
 impl SharedState {
@@ -100,6 +111,7 @@ impl SharedState {
             followers: Mutex::default(),
             source_positions: SharedQuestions::default(),
             made_certificate: Mutex::default(),
+            backup_attempt: Mutex::default(),
             process_locks: NamedLocks::default(),
         }
     }

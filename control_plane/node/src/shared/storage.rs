@@ -306,7 +306,26 @@ impl Storage {
         Ok(committed_end(&peer_states(&states), quorum))
     }
 
-    /// The same as a record boundary, and not before `start_lsn`. Mostly that takes no more calls.
+    /// The same for the timelines in a `selection` or for all, with one call to each safekeeper.
+    /// One that no majority has listed is left out.
+    pub async fn commit_lsns(
+        &self,
+        selection: Option<&[TimelineId]>,
+        quorum: &Configuration,
+    ) -> BTreeMap<TimelineId, Lsn> {
+        let reports = self.ask_for_reports(selection).await;
+        let ids = BTreeSet::from_iter(reports.iter().flat_map(|report| report.timelines.keys()));
+        let end_of = |id: &TimelineId| {
+            let states = peer_states(reports.iter().filter_map(|report| report.timelines.get(id)));
+            let is_known =
+                quorum.has_majority(|member| states.iter().any(|own| own.member == member));
+            is_known.then(|| (*id, committed_end(&states, quorum)))
+        };
+        ids.into_iter().filter_map(end_of).collect()
+    }
+
+    /// The same for one as a record boundary, and not before `start_lsn`. Mostly that takes no more
+    /// calls.
     ///
     /// Boxed so that this crate compiles it: see the release profile in `Cargo.toml`.
     #[inline(never)]

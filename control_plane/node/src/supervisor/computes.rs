@@ -185,6 +185,7 @@ async fn spawn_compute(
         }),
         is_imported: catalog.import_of(branch.project()).is_some(),
         is_cut_off: catalog.is_cut_off(branch),
+        is_on_hold: catalog.system_of(branch).hold.is_some(),
         new_owner: new_owner(catalog, branch),
         script: script(catalog, branch, kind)?,
         follow: if kind == EndpointKind::Primary {
@@ -300,8 +301,9 @@ fn script(
     let Some((script, mark)) = catalog.script_due(branch) else {
         anyhow::ensure!(
             !(branch.preparation.masking.needs_script && branch.awaits_masking()),
-            "a recovery may have undone its masking, and the branch script was removed. Set it \
-             again with 'varve project script', or delete the branch"
+            "the branch script was removed, and a recovery may have undone its masking, or its \
+             snapshot was never masked. Set the script again with 'varve project script', or \
+             delete the branch"
         );
         return Ok(None);
     };

@@ -190,7 +190,9 @@ impl History {
         // A client cannot renew while nobody is in control.
         let sees_renewals = view.has_majority() && view.controller().is_some();
 
-        let can_expire = |branch: &&Branch| branch.ephemeral || branch.expires_at.is_some();
+        let can_expire = |branch: &&Branch| {
+            branch.ephemeral || (branch.expires_at.is_some() && !catalog.holds_expiry_of(branch))
+        };
         for branch in
             catalog.branches.watched().filter(|branch| !branch.deleting).filter(can_expire)
         {

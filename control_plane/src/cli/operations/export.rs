@@ -41,8 +41,8 @@ pub struct Export {
     /// The data directory to make. If it exists, it must be empty.
     #[arg(value_name = "DIR")]
     directory: PathBuf,
-    /// As it was at this LSN or time.
-    #[arg(long, value_name = "LSN|TIME")]
+    /// As it was at this LSN, time or snapshot.
+    #[arg(long, value_name = "LSN|TIME|@SNAPSHOT")]
     at: Option<String>,
     /// Return once the export has begun.
     #[arg(long)]

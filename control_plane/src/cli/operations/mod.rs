@@ -24,6 +24,7 @@ pub mod dump;
 pub mod dump_file;
 pub mod export;
 mod refresh;
+pub mod restore_project;
 
 pub mod mask;
 pub mod upgrade;
@@ -70,6 +71,7 @@ fn work(worker: Worker) -> anyhow::Result<()> {
         worker::kind::<files::ImportFiles>(),
         worker::kind::<control::refresh::Request>(),
         worker::kind::<control::masking::MaskProject>(),
+        worker::kind::<control::backups::project::RestoreProject>(),
         worker::kind::<upgrade::UpgradeBranch>(),
     ])
 }

@@ -60,6 +60,7 @@ pub fn open(session: &Session, branch: &str, scope: Scope) -> anyhow::Result<(Co
         preparation: vec![],
         project: None,
         is_cut_off: false,
+        is_on_hold: false,
         new_owner: None,
         script: None,
         is_imported: false,

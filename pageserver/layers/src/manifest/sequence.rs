@@ -302,7 +302,7 @@ async fn read_chain(
 
 /// The key of a manifest. Numbers count down in it, so the newest sorts first and one listing of
 /// one key finds it.
-fn key(prefix: &str, number: u64) -> String {
+pub fn key(prefix: &str, number: u64) -> String {
     format!("{prefix}manifests/{:016x}", u64::MAX - number)
 }
 

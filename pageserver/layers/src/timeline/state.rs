@@ -163,10 +163,7 @@ impl State {
         let Head { base, remote_consistent_lsn: lsn, gc_cutoff, distrusted_until, hidden, .. } =
             content.head;
 
-        // An earlier release has left a part of a copy. No move of ours completes that one.
-        let has_copies =
-            content.head.inherited_until.is_some() && content.tree.has_versions_until(base.lsn());
-        let overlap = content.head.overlap.or(has_copies.then_some(Overlap::Lasting));
+        let overlap = content.overlap();
 
         State {
             open: MemoryLayer::default(),

@@ -1,13 +1,16 @@
 //! Breaks a cluster at random under load, again and again, and checks after each round that it kept
 //! every promise: `cargo run -p scenarios --bin chaos -- [MINUTES] [SEED]`, as root and with
-//! nftables installed. The seed repeats the faults and their order, not their timing.
+//! nftables installed. The seed repeats the faults and their order, not their timing. With
+//! `--backups`, it also checks the backups that are made meanwhile.
 
+mod backups;
 mod ends;
 mod faults;
 mod network;
 
 use std::time::{Duration, Instant};
 
+use backups::Backups;
 use ends::ENDS;
 use faults::{FAULTS, random_network_trouble};
 use harness::{Cluster, Ledger};
@@ -15,9 +18,11 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
 fn main() {
-    let mut arguments = std::env::args()
-        .skip(1)
-        .map(|argument| argument.parse::<u64>().expect("usage: chaos [MINUTES] [SEED]"));
+    let (flags, numbers): (Vec<_>, Vec<_>) =
+        std::env::args().skip(1).partition(|argument| argument == "--backups");
+    let mut arguments = numbers
+        .iter()
+        .map(|text| text.parse::<u64>().expect("usage: chaos [--backups] [MINUTES] [SEED]"));
     let minutes = arguments.next().unwrap_or(10);
     let seed = arguments.next().unwrap_or_else(rand::random);
 
@@ -29,7 +34,11 @@ fn main() {
 
     println!("seed {seed}, {minutes} minutes");
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    runtime.block_on(run(Duration::from_secs(60 * minutes), StdRng::seed_from_u64(seed)));
+    runtime.block_on(run(
+        Duration::from_secs(60 * minutes),
+        StdRng::seed_from_u64(seed),
+        !flags.is_empty(),
+    ));
 }
 
 /// Waits until the replica shows what its primary does. This program never restarts the replica.
@@ -49,13 +58,14 @@ async fn compare_replica(replica: &str, primary: &str) {
     }
 }
 
-async fn run(length: Duration, mut random: StdRng) {
+async fn run(length: Duration, mut random: StdRng, backs_up: bool) {
     let started = Instant::now();
     let cluster = Cluster::start_on_own_disk();
     // Random faults cause all kinds of errors. Panics still count.
     cluster.expect_errors(&[""]);
     // Nearly every read follows an eviction.
     cluster.limit_caches(4);
+    let backups = backs_up.then(|| Backups::start(&cluster));
     let _lines = network::put_between_roles(&cluster);
     let replica = cluster.start_replica();
 
@@ -73,6 +83,9 @@ async fn run(length: Duration, mut random: StdRng) {
             faults::inject(fault, &cluster, &ledger, &mut random).await;
             drop(trouble);
             faults += 1;
+            if backs_up {
+                Backups::change_branches(&cluster, &mut random);
+            }
 
             let healed = Instant::now();
             ledger.progress(100).await;
@@ -105,4 +118,7 @@ async fn run(length: Duration, mut random: StdRng) {
         "{rounds} rounds, {faults} faults, {transactions} acknowledged transactions: nothing \
          lost, doubled or invented"
     );
+    if let Some(backups) = backups {
+        backups.check(&cluster).await;
+    }
 }

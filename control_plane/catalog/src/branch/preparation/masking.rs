@@ -19,7 +19,8 @@ pub struct Masking {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<u32>)]
     pub script_mark: Option<BranchId>,
-    /// A recovery may have undone its masking, so it does not start if the script was removed.
+    /// A recovery may have undone its masking, or it comes from a snapshot of data that was not
+    /// masked yet. So it does not start if the script was removed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[schema(ignore)]
     pub needs_script: bool,
@@ -32,14 +33,19 @@ impl Step for Masking {
         let runs_script = match descent.purpose {
             Purpose::Create { runs_script, .. } => runs_script,
             Purpose::Replace(branch) if branch.short_name() == MAIN => return Masking::default(),
-            Purpose::Replace(branch) => branch.branch_id != descent.source.branch_id,
+            Purpose::Replace(branch) => !descent.source.is_past_of(branch),
             Purpose::Recover => {
                 return Masking { needs_script: inherited.is_needed(), ..inherited };
             }
         };
         let has_script = system.branch_script.is_some();
         let own_mark = (runs_script && has_script).then_some(own.branch_id);
-        Masking { script_mark: inherited.script_mark.or(own_mark), ..inherited }
+        // A snapshot never starts, so nothing keeps the script from being removed meanwhile.
+        let stays_unmasked = own.is_snapshot() && descent.source.awaits_masking();
+        Masking {
+            script_mark: inherited.script_mark.or(own_mark),
+            needs_script: inherited.needs_script || stays_unmasked,
+        }
     }
 
     fn is_needed(&self) -> bool {
@@ -56,6 +62,12 @@ impl Step for Masking {
 }
 
 impl Branch {
+    /// Whether this is `branch` itself, or a snapshot of it.
+    fn is_past_of(&self, branch: &Branch) -> bool {
+        let id = if self.is_snapshot() { self.parent_id } else { Some(self.branch_id) };
+        id == Some(branch.branch_id)
+    }
+
     /// Whether its data is to be masked, and no start has confirmed that.
     pub fn awaits_masking(&self) -> bool {
         self.preparation.masking.is_needed()

@@ -27,9 +27,10 @@ impl Step for PasswordReset {
     fn derive(_: &DatabaseSystem, own: &Branch, descent: Descent<'_>) -> PasswordReset {
         let Descent { source, point, purpose } = descent;
         let is_same = own.password == source.password;
+        let goes_back = source.is_snapshot() && matches!(purpose, Purpose::Replace(_));
         let is_due = !is_same
             || source.preparation.passwords.is_due
-            || (source.has_own_passwords && point != Point::Present);
+            || (source.has_own_passwords && (point != Point::Present || goes_back));
 
         // Passwords that no start has put back yet stay with their branch.
         let holder = match purpose {

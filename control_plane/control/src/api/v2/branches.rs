@@ -82,7 +82,8 @@ pub struct RestoreRequest {
     unread: Unread,
 }
 
-fn given<'de, D: Deserializer<'de>>(input: D) -> Result<Option<Option<Timestamp>>, D::Error> {
+/// Tells a field that is null from one that is absent.
+pub fn given<'de, D: Deserializer<'de>>(input: D) -> Result<Option<Option<Timestamp>>, D::Error> {
     Option::deserialize(input).map(Some)
 }
 
@@ -95,7 +96,7 @@ pub fn moment(lsn: Option<Lsn>, time: Option<Timestamp>) -> Result<Option<String
 }
 
 /// Rounded up, so that the expiry is the same to the second.
-fn seconds_until(time: Option<Timestamp>) -> Result<Option<u64>, ApiError> {
+pub fn seconds_until(time: Option<Timestamp>) -> Result<Option<u64>, ApiError> {
     let Some(time) = time else { return Ok(None) };
     match time.as_second() - Timestamp::now().as_second() {
         ..=0 => Err(malformed(format!("expires_at is {time}, which is not in the future"))),
@@ -207,6 +208,22 @@ pub async fn create(scope: InProject, body: axum::body::Bytes) -> Created {
             Err(after_undo(error, "branch", undoing.await))
         }
     }
+}
+
+/// Makes a branch with a primary from a snapshot.
+pub async fn create_from(
+    scope: &InProject,
+    snapshot: &Branch,
+    name: String,
+    annotation_value: BTreeMap<String, String>,
+) -> Result<Branch, ApiError> {
+    let parent = scope.catalog.branches.parent(snapshot);
+    let parent_id = parent.map(|parent| ids::of_branch(&scope.catalog, parent.branch_id));
+    let branch = NewFields { name: Some(name), parent_id, ..NewFields::default() };
+    let request = CreateRequest { branch, annotation_value, ..CreateRequest::default() };
+    let mut new = NewBranch { from: Some(snapshot.name.clone()), ..plan(scope, &request).await? };
+    new.extras.endpoints.clear();
+    Ok(branches::create(&scope.state, &scope.project, &new, true).await?.branch)
 }
 
 /// The roles on the child of a protected branch have lost their passwords, and get new ones.
@@ -372,12 +389,6 @@ pub async fn restore(scope: InProject, Json(request): Json<RestoreRequest>) -> A
     }
     let operation = done(&scope, Action::CreateBranch, &restored);
     Ok(Json(json!({ "branch": described, "operations": [operation] })))
-}
-
-pub async fn finalize_restore(scope: InProject) -> Answer {
-    scope.branch()?;
-    let message = "this branch does not come from a snapshot, and every restore is final at once";
-    Err(ApiError::conflict(ErrorCode::Unsupported, message))
 }
 
 pub async fn set_as_default(scope: InProject) -> Answer {

@@ -43,11 +43,12 @@ pub fn of_branch(catalog: &Catalog, id: BranchId) -> String {
     format!("br-{}-{}", &endpoint[3..8], &endpoint[8..])
 }
 
-/// The branch with this id, if it is one of `project` and no view of the past.
+/// The branch with this id, if it is one of `project` and neither a view of the past nor a
+/// snapshot.
 pub fn branch_with<'a>(catalog: &'a Catalog, project: &str, id: &str) -> Option<&'a Branch> {
     let branch = catalog.branches.live(BranchId(id.rsplit('-').next()?.parse().ok()?))?;
     let is_meant = branch.project() == project && of_branch(catalog, branch.branch_id) == id;
-    (is_meant && !branch.ephemeral).then_some(branch)
+    (is_meant && !branch.ephemeral && !branch.is_snapshot()).then_some(branch)
 }
 
 /// Sixteen bytes in the form of a UUID.

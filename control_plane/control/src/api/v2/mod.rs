@@ -29,6 +29,7 @@ pub(super) mod schemas;
 pub(super) mod account;
 pub(super) mod consumption;
 pub(super) mod projects;
+pub(super) mod snapshots;
 
 use axum::http::StatusCode;
 use serde_json::Value;

@@ -162,7 +162,8 @@ impl InProject {
         let tree = &self.catalog.branches;
         let others = tree.lineage(branch).filter(|other| other.branch_id != branch.branch_id);
         let sharing = others.filter_map(|other| tree.live(other.branch_id));
-        tree.live(branch.parent_id?).into_iter().chain(sharing).find(|other| !other.ephemeral)
+        let mut all = tree.live(branch.parent_id?).into_iter().chain(sharing);
+        all.find(|other| !other.ephemeral && !other.is_snapshot())
     }
 
     /// The endpoint with this id, for what any key of the project may do.

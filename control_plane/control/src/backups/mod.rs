@@ -1,0 +1,428 @@
+//! Backups as the cluster sees them: where they go, how they stand, and the hold on what was
+//! restored. The crate `backup` makes and reads them.
+//!
+//! # Crash story
+//! The second store is claimed first, and one put of the catalog then names it. A claim that a
+//! crash leaves is the one that the same command makes again.
+
+pub(crate) mod job;
+pub mod project;
+pub mod repair;
+
+use std::path::PathBuf;
+
+use backup::{Access, BackupError, Key, RecordName, Repository};
+use bucket::Credentials;
+use catalog::Catalog;
+use catalog::backup::{Backups, FORMAT_WITH_BACKUPS};
+use catalog::feature_level::FeatureLevel;
+use catalog::roles::EndpointKind;
+use futures::{StreamExt as _, stream};
+use jiff::Timestamp;
+use node::directory::cluster::object_store_url;
+use node::directory::password::{NO_KEY, PasswordKey};
+use node::directory::private_files::make_private_dir;
+use node::shared::blocking::{self, internal};
+use node::shared::state::SharedState;
+use serde::{Deserialize, Serialize};
+use types::TenantId;
+use wire::http::{ApiError, ErrorCode};
+
+use crate::branches::retention_settings::check_seconds;
+use crate::endpoints::Paused;
+
+const EVERY_SECONDS_DEFAULT: u64 = 300;
+const KEEP_SECONDS_DEFAULT: u64 = 30 * 24 * 3600;
+/// Endpoints that are restarted at the same time.
+const RESTARTS_MAX: usize = 8;
+
+/// Where backups are to go. What is absent stays as it is, except the credentials of another
+/// store.
+#[derive(Clone, Default, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct SetBackups {
+    /// `s3://BUCKET/PREFIX`. With a token it may also be a folder, as an absolute path.
+    pub url: String,
+    /// The time from one backup to the next; 5 minutes at first.
+    #[serde(default)]
+    pub every_seconds: Option<u64>,
+    /// For how long they are kept, or 0 for ever; 30 days at first.
+    #[serde(default)]
+    pub keep_seconds: Option<u64>,
+    /// The key that encrypts them: 64 hexadecimal digits.
+    #[serde(default)]
+    #[schema(value_type = Option<String>)]
+    pub key: Option<Key>,
+    /// `aws_access_key_id` and `aws_secret_access_key`, and perhaps `endpoint_url` and `region`.
+    /// Without them, the nodes' environment counts.
+    #[serde(default)]
+    #[schema(value_type = Option<Object>)]
+    pub credentials: Option<Credentials>,
+}
+
+/// A request for a backup.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct BackUpNow {
+    /// Copy all objects again, and take over none from earlier backups.
+    pub full: bool,
+}
+
+/// What is to be turned on after a restore.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct Resume {
+    /// Only this project. If absent: the backups, and all projects whose original is not in this
+    /// cluster.
+    pub project: Option<String>,
+}
+
+/// What was turned on.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct Resumed {
+    /// The projects that were on hold.
+    pub projects: Vec<String>,
+    /// Whether the backups were.
+    pub backups: bool,
+    /// Why some endpoints were not restarted.
+    pub warnings: Vec<String>,
+}
+
+/// How the backups stand.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct BackupStatus {
+    /// Their store.
+    pub url: String,
+    /// Whether they have a key.
+    pub encrypted: bool,
+    /// The time from one to the next.
+    pub every_seconds: u64,
+    /// For how long they are kept; for ever if absent.
+    pub keep_seconds: Option<u64>,
+    /// None is made, since the cluster was restored and its original may still make them.
+    pub on_hold: bool,
+    /// All commits up to this moment are in one backup.
+    #[schema(value_type = Option<String>)]
+    pub good_until: Option<Timestamp>,
+    /// The time since then. Before the first backup, the time since the store was named.
+    pub age_seconds: u64,
+    /// The number of the newest request for a backup.
+    pub requested: u64,
+    /// The newest request for which a backup has ended, whether well or not.
+    pub answered: u64,
+    /// While a backup runs: the bytes that it has copied, and those that it knows of so far.
+    #[schema(value_type = Option<Vec<u64>>)]
+    pub progress: Option<(u64, u64)>,
+    /// Why the last backup has failed, or what it could not copy.
+    pub failures: Vec<String>,
+}
+
+/// One backup.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct BackupEntry {
+    /// When it ended. A restore to this time takes it.
+    #[schema(value_type = String)]
+    pub ended_at: Timestamp,
+    /// Its projects have all commits up to this moment.
+    #[schema(value_type = String)]
+    pub good_until: Timestamp,
+    /// What it has added to the store.
+    pub copied_bytes: u64,
+    /// The projects that it has from an earlier backup, because they could not be copied.
+    pub outdated_projects: u64,
+    /// The projects that it lacks.
+    pub missing_projects: u64,
+}
+
+impl From<RecordName> for BackupEntry {
+    fn from(name: RecordName) -> BackupEntry {
+        BackupEntry {
+            ended_at: name.ended_at,
+            good_until: name.moment,
+            copied_bytes: name.copied_bytes,
+            outdated_projects: name.outdated,
+            missing_projects: name.missing,
+        }
+    }
+}
+
+fn failed(error: BackupError) -> ApiError {
+    ApiError::conflict(ErrorCode::BackupStore, error.to_string())
+}
+
+fn settings_in(catalog: &Catalog) -> Result<&Backups, ApiError> {
+    catalog.backups.as_ref().ok_or_else(are_off)
+}
+
+fn are_off() -> ApiError {
+    ApiError::conflict(
+        ErrorCode::BackupsOff,
+        "this cluster makes no backups: 'varve backup set' turns them on",
+    )
+}
+
+/// Puts an `access` into `settings`. Its secrets are encrypted with the nodes' `key`.
+pub fn store_access(
+    settings: &mut Backups,
+    access: &Access,
+    key: Option<PasswordKey>,
+    tenant_id: TenantId,
+) -> anyhow::Result<()> {
+    settings.encrypted_secrets = match key {
+        _ if access.key.is_none() && access.credentials.is_none() => None,
+        Some(key) => Some(key.encrypt(&serde_json::to_string(access)?, tenant_id)?),
+        None => anyhow::bail!("the key and the credentials cannot be stored safely: {NO_KEY}"),
+    };
+    settings.url.clone_from(&access.url);
+    settings.is_encrypted = access.key.is_some();
+    Ok(())
+}
+
+/// The inverse of [`store_access`].
+fn access_of(state: &SharedState, settings: &Backups) -> Result<Access, BackupError> {
+    let Some(encrypted) = &settings.encrypted_secrets else {
+        return Ok(Access { url: settings.url.clone(), ..Access::default() });
+    };
+    let key = *state.node.password_key.lock();
+    let json = key.and_then(|key| key.reveal(encrypted, state.cluster.settings.tenant_id));
+    json.and_then(|json| serde_json::from_str(&json).ok()).ok_or_else(|| {
+        BackupError::Refused(
+            "this node lacks the password.key with which the key and the credentials of the \
+             backups were stored: repeat 'varve backup set' with them"
+                .into(),
+        )
+    })
+}
+
+async fn open(state: &SharedState, settings: &Backups) -> Result<Repository, BackupError> {
+    Repository::open(&access_of(state, settings)?).await
+}
+
+/// How to read the cluster's backups.
+pub async fn access(state: &SharedState) -> Result<Access, ApiError> {
+    access_of(state, settings_in(&*state.catalog.get().await?)?).map_err(failed)
+}
+
+/// How the backups stand, unless they are off.
+pub fn describe(state: &SharedState, catalog: &Catalog) -> Option<BackupStatus> {
+    let settings = catalog.backups.as_ref()?;
+    let attempt = state.backup_attempt.lock().clone();
+    let mut answered = settings.last.as_ref().map_or(0, |last| last.requests);
+    let mut failures = settings.last.as_ref().map(|last| last.failures.clone()).unwrap_or_default();
+    if let Some((request, why)) = attempt.failure {
+        answered = answered.max(request);
+        failures = vec![why];
+    }
+    Some(BackupStatus {
+        url: settings.url.clone(),
+        encrypted: settings.is_encrypted,
+        every_seconds: settings.every_seconds,
+        keep_seconds: settings.keep_seconds,
+        on_hold: settings.is_on_hold,
+        good_until: settings.good_until(),
+        age_seconds: settings.age(Timestamp::now()).as_secs(),
+        requested: settings.requests,
+        answered,
+        progress: attempt.progress,
+        failures,
+    })
+}
+
+/// The same for a request.
+pub async fn get(state: &SharedState) -> Result<BackupStatus, ApiError> {
+    describe(state, &*state.catalog.get().await?).ok_or_else(are_off)
+}
+
+/// All backups, the oldest first.
+pub async fn list(state: &SharedState) -> Result<Vec<BackupEntry>, ApiError> {
+    let repository = open(state, settings_in(&*state.catalog.get().await?)?).await;
+    let names = repository.map_err(failed)?.records(usize::MAX).await.map_err(failed)?;
+    Ok(names.into_iter().rev().map(Into::into).collect())
+}
+
+/// Whether one of two stores is the other, or a part of it.
+pub fn overlap(one: &str, other: &str) -> bool {
+    let [one, other] = [one, other].map(|url| {
+        let place = url.split('?').next().unwrap_or_default();
+        let real =
+            place.strip_prefix("file://").and_then(|folder| std::fs::canonicalize(folder).ok());
+        let place = real.map_or(place.into(), |real| format!("file://{}", real.display()));
+        format!("{}/", place.trim_end_matches('/'))
+    });
+    one.starts_with(&other) || other.starts_with(&one)
+}
+
+/// The URL of the store that `new` names, if backups may go there.
+fn check_store(state: &SharedState, new: &SetBackups, is_remote: bool) -> Result<String, ApiError> {
+    let refuse = |message: String| ApiError::bad_request(ErrorCode::RequestMalformed, message);
+    if !new.url.contains("://") && !new.url.starts_with('/') {
+        return Err(refuse("write s3://BUCKET/PREFIX, or the absolute path of a folder".into()));
+    }
+    let url = object_store_url(new.url.trim_end_matches('/'))
+        .map_err(|error| refuse(error.to_string()))?;
+    if is_remote && (!url.starts_with("s3://") || url.contains("key-file=")) {
+        let message = "an API key cannot name files on the cluster's hosts: name an s3:// store, \
+                       or run this command on one of them";
+        return Err(refuse(message.into()));
+    }
+    let is_elsewhere = new.credentials.as_ref().is_some_and(|own| own.endpoint_url.is_some());
+    let own_dir = format!("file://{}", state.cluster.dir.display());
+    for own in [&state.cluster.settings.object_store, &own_dir] {
+        if !is_elsewhere && overlap(&url, own) {
+            return Err(refuse(format!(
+                "backups in {url} would be lost together with {own}: name another place"
+            )));
+        }
+    }
+    Ok(url)
+}
+
+/// Names the store of the backups, and asks for one. `is_remote` tells that the caller has no
+/// rights on the hosts.
+pub async fn set(
+    state: &SharedState,
+    new: SetBackups,
+    is_remote: bool,
+) -> Result<BackupStatus, ApiError> {
+    state.require_level(FeatureLevel::BACKUPS)?;
+    check_seconds(new.every_seconds)?;
+    check_seconds(new.keep_seconds.filter(|seconds| *seconds > 0))?;
+    let url = check_store(state, &new, is_remote)?;
+    let catalog = state.catalog.get().await?;
+    let old = catalog.backups.as_ref();
+    let known = match old.map(|old| access_of(state, old)).transpose() {
+        // Encryption must not end by an omission.
+        Err(error) if new.key.is_none() && old.is_some_and(|old| old.is_encrypted) => {
+            return Err(failed(error));
+        }
+        known => known.ok().flatten().unwrap_or_default(),
+    };
+    let credentials = new.credentials.or(known.credentials.filter(|_own| known.url == url));
+    let access = Access { url, credentials, key: new.key.or(known.key) };
+
+    let repository = Repository::open(&access).await.map_err(failed)?;
+    repository.claim(catalog.tenant_id).await.map_err(failed)?;
+    if let Some(folder) = access.url.strip_prefix("file://").map(PathBuf::from) {
+        // Postgres's user must not read them.
+        let protect = move |name| make_private_dir(&folder.join(name), None);
+        blocking::run(move || backup::FOLDERS.into_iter().try_for_each(protect)).await?;
+    }
+    let has_backups = !repository.records(1).await.map_err(failed)?.is_empty();
+
+    let set = |catalog: &mut Catalog| {
+        state.raise_format(catalog, FORMAT_WITH_BACKUPS)?;
+        let old = catalog.backups.take();
+        let mut settings = match old.clone().filter(|old| old.url == access.url && has_backups) {
+            Some(same) => same,
+            None => Backups {
+                url: String::new(),
+                encrypted_secrets: None,
+                is_encrypted: false,
+                every_seconds: old.as_ref().map_or(EVERY_SECONDS_DEFAULT, |old| old.every_seconds),
+                keep_seconds: old
+                    .as_ref()
+                    .map_or(Some(KEEP_SECONDS_DEFAULT), |old| old.keep_seconds),
+                series: rand::random(),
+                since: Timestamp::now(),
+                // That may be the store of the original, by another name.
+                is_on_hold: has_backups && catalog.first.hold.is_some(),
+                requests: old.map_or(0, |old| old.requests),
+                last: None,
+            },
+        };
+        settings.every_seconds = new.every_seconds.unwrap_or(settings.every_seconds);
+        if let Some(seconds) = new.keep_seconds {
+            settings.keep_seconds = (seconds > 0).then_some(seconds);
+        }
+        settings.requests += 1;
+        let key = *state.node.password_key.lock();
+        store_access(&mut settings, &access, key, catalog.tenant_id).map_err(internal)?;
+        catalog.backups = Some(settings);
+        Ok::<(), ApiError>(())
+    };
+    state.catalog.update(set).await?;
+    get(state).await
+}
+
+/// Makes no more backups. Those that exist stay.
+pub async fn turn_off(state: &SharedState) -> Result<(), ApiError> {
+    state.catalog.update(|catalog| catalog.backups.take().map(drop).ok_or_else(are_off)).await
+}
+
+/// Asks for a backup that begins from now on.
+pub async fn request(state: &SharedState, now: BackUpNow) -> Result<BackupStatus, ApiError> {
+    let ask = |catalog: &mut Catalog| {
+        let settings = catalog.backups.as_mut().ok_or_else(are_off)?;
+        if settings.is_on_hold {
+            let message = "the original of this restored cluster may still make its backups there. \
+                           Run 'varve backup resume' if it is gone, or name another store with \
+                           'varve backup set'";
+            return Err(ApiError::conflict(ErrorCode::BackupsOff, message));
+        }
+        settings.requests += 1;
+        if now.full {
+            (settings.series, settings.since) = (rand::random(), Timestamp::now());
+        }
+        Ok(())
+    };
+    state.catalog.update(ask).await?;
+    get(state).await
+}
+
+/// Ends the hold on what was restored. An endpoint that a crash keeps from its restart holds back
+/// its subscriptions and jobs until its next start.
+pub async fn resume(state: &SharedState, Resume { project }: Resume) -> Result<Resumed, ApiError> {
+    let end = |catalog: &mut Catalog| {
+        project.iter().try_for_each(|name| catalog.check_project(name))?;
+        let is_meant = |name: &&str| match &project {
+            Some(only) => only == name,
+            None => catalog.original_of(name).is_none(),
+        };
+        let projects =
+            Vec::from_iter(catalog.projects_on_hold().filter(is_meant).map(String::from));
+        projects.iter().for_each(|name| catalog.end_hold(name));
+
+        let held = catalog.backups.as_mut().filter(|own| own.is_on_hold && project.is_none());
+        let backups = held.is_some();
+        if let Some(settings) = held {
+            (settings.is_on_hold, settings.since) = (false, Timestamp::now());
+        }
+        Ok::<_, ApiError>(Resumed { projects, backups, warnings: vec![] })
+    };
+    let resumed = state.catalog.update(end).await?;
+
+    state.update_view().await;
+    let catalog = state.catalog.get().await?;
+    let branches = resumed.projects.iter().flat_map(|name| catalog.live_branches_of(name));
+    let awake = branches.filter(|branch| !branch.is_followed && job::is_awake(state, branch));
+    let restarts = Vec::from_iter(awake.map(|branch| restart(state, &branch.name)));
+    let warnings = stream::iter(restarts).buffered(RESTARTS_MAX).concat().await;
+    Ok(Resumed { warnings, ..resumed })
+}
+
+async fn restart(state: &SharedState, name: &str) -> Vec<String> {
+    let errors = match Paused::stop(state, name).await {
+        Ok(paused) => paused.start_as(state, name).await,
+        Err(error) => vec![error],
+    };
+    let id = EndpointKind::Primary.process_id(name);
+    errors.iter().map(|error| format!("{id} needs a restart: {error}")).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_store_overlaps_with_what_is_in_it_and_not_with_its_neighbours() {
+        for (other, overlaps) in [
+            ("s3://a/b/", true),
+            ("s3://a", true),
+            ("s3://a/b/c?kms-key=1", true),
+            ("s3://a/b2", false),
+            ("file:///a/b", false),
+        ] {
+            assert_eq!(overlap("s3://a/b", other), overlaps, "{other}");
+        }
+    }
+}

@@ -1,0 +1,114 @@
+//! Backs the cluster up throughout a run, and restores each backup once the first store is gone.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use harness::Cluster;
+use jiff::Timestamp;
+use rand::Rng as _;
+use rand::rngs::StdRng;
+use serde_json::Value;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+/// The branches that are written for the whole run.
+const BRANCHES: [&str; 2] = ["main", "lasting"];
+const INSERT: &str = "INSERT INTO beat DEFAULT VALUES RETURNING id";
+
+/// The rows of one branch, each with the time at which its commit was acknowledged.
+type Beats = Arc<Mutex<Vec<(i32, Timestamp)>>>;
+
+pub struct Backups {
+    /// Not on the cluster's disk, which loses power.
+    dir: tempfile::TempDir,
+    beats: [Beats; 2],
+    writers: JoinSet<()>,
+}
+
+async fn write(url: String, beats: Beats) {
+    loop {
+        let insert = async { Cluster::connect(&url).await?.query_one(INSERT, &[]).await };
+        if let Ok(Ok(row)) = timeout(Duration::from_secs(10), insert).await {
+            beats.lock().expect("no panic").push((row.get(0), Timestamp::now()));
+        }
+        sleep(Duration::from_millis(250)).await;
+    }
+}
+
+fn time(value: &Value) -> Timestamp {
+    value.as_str().and_then(|text| text.parse().ok()).expect("a time")
+}
+
+impl Backups {
+    pub fn start(cluster: &Cluster) -> Backups {
+        let dir = tempfile::tempdir().expect("a directory");
+        let mut backups = Backups { dir, beats: Default::default(), writers: JoinSet::new() };
+        cluster.sql("main", "CREATE TABLE beat (id serial PRIMARY KEY)");
+        cluster.varve(&["history", "30s"]);
+        cluster.varve(&["branch", "create", BRANCHES[1]]);
+        let [store, key] = backups.paths();
+        cluster.varve(&["backup", "set", &store, "--every", "30s", "--key-file", &key]);
+        for (branch, beats) in BRANCHES.into_iter().zip(&backups.beats) {
+            backups.writers.spawn(write(cluster.url(branch), beats.clone()));
+        }
+        backups
+    }
+
+    fn paths(&self) -> [String; 2] {
+        ["backups", "key"].map(|name| self.dir.path().join(name).display().to_string())
+    }
+
+    /// Makes, restores or deletes a branch or a snapshot. The name may be missing or taken.
+    pub fn change_branches(cluster: &Cluster, random: &mut StdRng) {
+        let name = format!("b{}", random.random_range(0..2));
+        let command = match random.random_range(0..7) {
+            0 | 1 => format!("branch create {name} --from lasting"),
+            2 => format!("branch reset {name}"),
+            3 => format!("branch restore {name} --at @{name}"),
+            4 => format!("branch delete {name}"),
+            5 => format!("snapshot create {name}"),
+            _ => format!("snapshot delete {name}"),
+        };
+        cluster.output(&Vec::from_iter(command.split(' ')));
+    }
+
+    /// Ends the cluster, and fails unless each backup has what it states.
+    pub async fn check(mut self, cluster: &Cluster) {
+        cluster.varve(&["backup", "now"]);
+        self.writers.shutdown().await;
+        let all = cluster.json(&["backup", "list"]);
+        let all = all.as_array().expect("a list");
+        cluster.varve(&["down"]);
+        std::fs::remove_dir_all(cluster.dir.join("objects")).expect("the first store");
+
+        let [store, key] = self.paths();
+        for backup in all {
+            assert_eq!(backup["missing_projects"], 0);
+            let copy = cluster.beside("copy");
+            let at = time(&backup["ended_at"]).to_string();
+            copy.varve(&["up", "--restore-from", &store, "--key-file", &key, "--at", &at]);
+            let good_until = time(&backup["good_until"]);
+            for (branch, beats) in BRANCHES.into_iter().zip(&self.beats) {
+                let found = copy.sql(branch, "SELECT id FROM beat");
+                let found = std::collections::BTreeSet::from_iter(found.lines());
+                for (id, acknowledged) in beats.lock().expect("no panic").iter() {
+                    let is_missing =
+                        *acknowledged <= good_until && !found.contains(&*id.to_string());
+                    assert!(!is_missing, "{branch} lacks row {id} of {acknowledged} in {backup}");
+                }
+            }
+            // This reads all pages of each branch.
+            if Some(backup) == all.last() {
+                copy.varve(&["backup", "verify", &store, "--key-file", &key, "--all-branches"]);
+            }
+            let dir = copy.dir.clone();
+            drop(copy);
+            std::fs::remove_dir_all(dir).expect("the copy");
+        }
+        let older = all.iter().filter(|backup| backup["outdated_projects"] != 0).count();
+        println!(
+            "{} backups have all commits that they state; {older} of them state an earlier moment",
+            all.len()
+        );
+    }
+}

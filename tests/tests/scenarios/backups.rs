@@ -1,0 +1,256 @@
+//! Backups to a second store, what comes back from them, and snapshots.
+
+use std::path::{Path, PathBuf};
+
+use harness::{Cluster, eventually, metric, query};
+use serde_json::{Value, json};
+
+const ROWS: &str = "SELECT string_agg(v::text, ' ' ORDER BY v) FROM t";
+
+fn insert(cluster: &Cluster, branch: &str, value: u32) {
+    let table = "CREATE TABLE IF NOT EXISTS t (v int PRIMARY KEY)";
+    cluster.sql(branch, &format!("{table}; INSERT INTO t VALUES ({value})"));
+}
+
+/// A path beside the cluster's directory.
+fn beside(cluster: &Cluster, name: &str) -> String {
+    cluster.dir.with_file_name(name).display().to_string()
+}
+
+/// An endpoint that stops has its WAL archived at once, so no backup waits for that.
+fn back_up(cluster: &Cluster, branches: &[&str]) {
+    for branch in branches {
+        cluster.varve(&["endpoint", "stop", branch]);
+    }
+    cluster.varve(&["backup", "now"]);
+    for branch in branches {
+        cluster.varve(&["endpoint", "start", branch]);
+    }
+}
+
+fn files_below(dir: &Path) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(dir).expect("a folder").flatten().map(|entry| entry.path());
+    entries.flat_map(|path| if path.is_dir() { files_below(&path) } else { vec![path] }).collect()
+}
+
+fn names(list: &Value) -> Vec<&str> {
+    list.as_array().expect("a list").iter().filter_map(|one| one["name"].as_str()).collect()
+}
+
+#[test]
+fn a_cluster_comes_back_beside_its_original_with_its_passwords_and_its_past() {
+    let cluster = Cluster::start(&[]);
+    let [store, key] = ["backups", "backup.key"].map(|name| beside(&cluster, name));
+    cluster.varve(&["project", "create", "shop"]);
+    insert(&cluster, "shop:main", 1);
+    insert(&cluster, "main", 1);
+    let early = cluster.varve(&["lsn", "main"]);
+    cluster.varve(&["snapshot", "create", "one"]);
+    cluster.varve(&["branch", "create", "dev", "--expires", "1h"]);
+    insert(&cluster, "dev", 2);
+    insert(&cluster, "main", 3);
+    let address = cluster.url("main");
+    cluster.sql(
+        "dev",
+        &format!("CREATE SUBSCRIPTION s CONNECTION '{address}' PUBLICATION p WITH (connect = off)"),
+    );
+    let api_key = cluster.json(&["api-key", "create", "admin", "--cluster"]);
+    cluster.varve(&["backup", "set", &store, "--every", "1h", "--key-file", &key]);
+    // This one waits for the archive.
+    cluster.varve(&["backup", "now"]);
+    insert(&cluster, "main", 4);
+
+    assert!(cluster.varve(&["status"]).contains("The last good one has all commits"));
+    assert!(metric(&cluster.metrics("control-plane"), "varve_backup_age_seconds") < 600);
+    let sizes = |dir: &str| {
+        Vec::from_iter(
+            files_below(dir.as_ref())
+                .into_iter()
+                .map(|file| (file.metadata().expect("a file").len(), file)),
+        )
+    };
+    let before = sizes(&store);
+
+    let copy = cluster.beside("copy");
+    let (_, message) = copy.refused(&["up", "--restore-from", &store]);
+    assert!(message.contains("are encrypted"), "{message}");
+    copy.varve(&["up", "--restore-from", &store, "--key-file", &key]);
+    assert_eq!(["main", "dev", "shop:main"].map(|name| copy.sql(name, ROWS)), ["1 3", "1 2", "1"]);
+    assert_eq!([early.as_str(), "@one"].map(|at| copy.sql_at("main", at, ROWS)), ["1", "1"]);
+    assert_eq!(query(&copy.url("shop:main"), ROWS), "1");
+    assert_eq!(query(&cluster.url("main"), ROWS), "1 3 4");
+    let password = |url: String| url.split('@').next().map(String::from);
+    assert_eq!(password(copy.url("main")), password(cluster.url("main")));
+    assert_eq!(copy.varve(&["ca"]), cluster.varve(&["ca"]));
+    assert_eq!(copy.json(&["api-key", "list"])[0]["name"], api_key["name"]);
+
+    let workers = "SHOW max_logical_replication_workers";
+    assert!(copy.problems().contains("varve backup resume"));
+    assert_eq!(copy.sql("main", workers), "0");
+    assert!(copy.refused(&["psql", "dev", "-c", "DROP SUBSCRIPTION s"]).1.contains("on hold"));
+    assert!(copy.refused(&["backup", "now"]).1.contains("may still make"));
+    assert_eq!(sizes(&store), before, "a restore only reads");
+
+    cluster.varve(&["down"]);
+    copy.varve(&["backup", "resume"]);
+    assert_ne!(copy.sql("main", workers), "0");
+    back_up(&copy, &["main", "dev", "shop:main"]);
+    eventually("nothing is wrong", || copy.problems() == "[]");
+}
+
+#[test]
+fn one_project_comes_back_and_a_backup_is_verified_and_mends_the_first_store() {
+    let cluster = Cluster::start(&[]);
+    cluster.expect_errors(&["damaged"]);
+    let store = beside(&cluster, "backups");
+    assert!(cluster.refused(&["backup", "now"]).1.contains("varve backup set"));
+    let inside = cluster.dir.join("objects/backups").display().to_string();
+    assert!(cluster.refused(&["backup", "set", &inside]).1.contains("lost together"));
+    cluster.varve(&["project", "create", "shop"]);
+    insert(&cluster, "shop:main", 1);
+    cluster.varve(&["branch", "create", "shop:dev"]);
+    insert(&cluster, "shop:dev", 2);
+    insert(&cluster, "main", 7);
+    cluster.sql("main", "SELECT pg_switch_wal()");
+    for branch in ["main", "shop:main", "shop:dev"] {
+        cluster.varve(&["endpoint", "stop", branch]);
+    }
+    cluster.varve(&["backup", "set", &store, "--every", "1h"]);
+    back_up(&cluster, &["main", "shop:main", "shop:dev"]);
+
+    cluster.sql("shop:main", "DROP TABLE t");
+    cluster.varve(&["project", "restore", "shop", "--from-backup", "--name", "old"]);
+    cluster.varve(&["project", "restore", "default", "--from-backup", "--name", "first"]);
+    insert(&cluster, "old:main", 3);
+    assert_eq!(
+        ["old:main", "old:dev", "first:main"].map(|name| query(&cluster.url(name), ROWS)),
+        ["1 3", "1 2", "7"]
+    );
+    assert!(
+        cluster.refused(&["project", "restore", "shop", "--from-backup"]).1.contains("already")
+    );
+    assert_eq!(cluster.json(&["backup", "resume"])["projects"], json!([]), "their originals run");
+    assert_eq!(cluster.json(&["backup", "resume", "--project", "old"])["projects"], json!(["old"]));
+    let read = format!("SELECT pg_ls_dir('{store}/data')");
+    assert!(
+        cluster.refused(&["psql", "main", "-c", &read]).1.contains("Permission denied")
+            || harness::postgres_user().is_none()
+    );
+
+    let work = ["--work-dir", &beside(&cluster, "")].map(String::from);
+    let verified = cluster.json(&["backup", "verify", &work[0], &work[1]]);
+    assert_eq!(verified, json!({ "checked": ["main", "shop:main"], "findings": [] }));
+
+    let main = cluster.timeline_of("main");
+    let objects = files_below(&cluster.dir.join("objects"));
+    let is_segment =
+        |file: &&PathBuf| file.to_string_lossy().contains(&format!("{main}/segments/"));
+    objects
+        .iter()
+        .filter(is_segment)
+        .for_each(|file| std::fs::write(file, "lost").expect("an object"));
+    let scrub = cluster.json(&["scrub"]);
+    assert!(scrub["damaged"] == json!([]) && scrub["repaired"] != json!([]), "{scrub}");
+
+    // A second store that is away stops nothing else.
+    std::fs::rename(&store, beside(&cluster, "away")).expect("a folder");
+    assert!(cluster.refused(&["backup", "now"]).1.contains("has lost the backups"));
+    assert!(cluster.problems().contains("has lost the backups"));
+    insert(&cluster, "main", 8);
+    cluster.varve(&["backup", "off"]);
+    eventually("nothing is wrong", || cluster.problems() == "[]");
+}
+
+#[test]
+fn a_snapshot_outlives_the_history_and_the_branch_and_is_a_moment_everywhere() {
+    let cluster = Cluster::start(&[]);
+    cluster.varve(&["branch", "create", "dev", "--history", "1s"]);
+    insert(&cluster, "dev", 1);
+    let lsn = cluster.json(&["snapshot", "create", "v1", "--from", "dev"])["lsn"].clone();
+    insert(&cluster, "dev", 2);
+    assert_eq!(cluster.varve(&["lsn", "dev", "--at", "@v1"]), lsn);
+    assert!(
+        cluster
+            .varve(&["branch", "diff", "main", "dev", "--new-at", "@v1"])
+            .contains("CREATE TABLE")
+    );
+    cluster.varve(&["branch", "restore", "dev", "--at", "@v1"]);
+    assert_eq!(cluster.sql("dev", ROWS), "1");
+    cluster.varve(&["branch", "delete", "dev"]);
+    cluster.restart_cold();
+
+    assert_eq!(cluster.sql_at("main", "@v1", ROWS), "1");
+    cluster.varve(&["branch", "create", "kept", "--at", "@v1"]);
+    assert_eq!(names(&cluster.json(&["branch", "list"])), ["kept", "main"]);
+    for (command, code, reason) in [
+        ("psql @v1", 1, "is a snapshot"),
+        ("endpoint start @v1", 1, "is a snapshot"),
+        ("branch create @v2", 1, "letter or digit"),
+        ("snapshot create v1", 1, "already"),
+        ("psql --at @v2", 3, "no snapshot 'v2'"),
+    ] {
+        let refusal = cluster.refused(&Vec::from_iter(command.split(' ')));
+        assert!(refusal.0 == code && refusal.1.contains(reason), "{command}: {refusal:?}");
+    }
+    cluster.varve(&["snapshot", "delete", "v1"]);
+    assert_eq!(cluster.sql("kept", ROWS), "1");
+
+    cluster.varve(&["snapshot", "schedule", "kept", "--daily", "30", "--monthly", "12"]);
+    eventually("the schedule makes one", || {
+        cluster.json(&["snapshot", "list"])[0]["branch"] == "kept"
+    });
+
+    let api = cluster.api("/api/v2/projects/default", &["admin", "--cluster"]);
+    let branches = api.get("/branches?sort_by=name&sort_order=asc")["branches"].clone();
+    assert_eq!(names(&branches), ["kept", "main"]);
+    let kept = format!("/branches/{}", branches[0]["id"].as_str().expect("an id"));
+    assert_eq!(
+        api.get(&format!("{kept}/backup_schedule"))["schedule"][0]["retention_seconds"],
+        30 * 86_400
+    );
+    api.call(&format!("PUT {kept}/backup_schedule"), json!({ "schedule": [] }));
+    let made = api.call(&format!("POST {kept}/snapshot?name=before%20it"), Value::Null);
+    let snapshot = format!("/snapshots/{}", made["snapshot"]["id"].as_str().expect("an id"));
+    api.call(&format!("PATCH {snapshot}"), json!({ "snapshot": { "name": "v3" } }));
+    insert(&cluster, "kept", 4);
+
+    let shown = api.call(&format!("POST {snapshot}/restore"), json!({ "name": "preview" }));
+    assert_eq!(cluster.sql("preview", ROWS), "1");
+    let shown = shown["branch"]["id"].as_str().expect("an id");
+    api.call(&format!("POST /branches/{shown}/finalize_restore"), json!({}));
+    assert_eq!(["kept", "kept(old)"].map(|name| cluster.sql(name, ROWS)), ["1", "1 4"]);
+    api.call(&format!("DELETE {snapshot}"), Value::Null);
+    assert!(!names(&api.get("/snapshots")["snapshots"]).contains(&"v3"));
+    eventually("nothing is wrong", || cluster.problems() == "[]");
+}
+
+/// Hazard H-I10.
+#[test]
+fn a_snapshot_is_the_past_of_its_branch_for_the_script_and_for_passwords() {
+    let cluster = Cluster::start(&[]);
+    cluster.expect_errors(&["branch script was removed"]);
+    let run = |command: &str| cluster.varve(&Vec::from_iter(command.split(' ')));
+    run("project create shop");
+    insert(&cluster, "shop:main", 1);
+    let script = beside(&cluster, "script.sql");
+    std::fs::write(&script, "UPDATE t SET v = -v").expect("a file");
+    run(&format!("project script shop {script}"));
+
+    run("branch create shop:raw --without-script --new-passwords");
+    cluster.sql("shop:raw", "CREATE ROLE app LOGIN PASSWORD 'old'");
+    run("snapshot create own --from shop:raw");
+    cluster.sql("shop:raw", "ALTER ROLE app PASSWORD 'new'; GRANT SELECT ON t TO app");
+    run("branch restore shop:raw --at @own");
+    assert_eq!(cluster.sql("shop:raw", ROWS), "1");
+    let url = cluster.url("shop:raw");
+    let place = url.split_once('@').expect("a host").1;
+    assert_eq!(query(&format!("postgresql://app:new@{place}"), "SELECT 1"), "1");
+
+    run("branch create shop:unstarted");
+    run("snapshot create early --from shop:unstarted");
+    assert_eq!(cluster.sql_at("shop:main", "@early", ROWS), "-1");
+    run("branch delete shop:unstarted");
+    run("project script shop --remove");
+    run("branch create shop:late --at @early");
+    assert!(cluster.refused(&["psql", "shop:late", "-c", ROWS]).1.contains("script was removed"));
+}
