@@ -31,6 +31,27 @@ async function finish(projectId, operations) {
   }
 }
 
+/** @param {string} projectId @param {string} branchId */
+async function keepSnapshot(projectId, branchId) {
+  const made = (await api.createSnapshot({ projectId, branchId, name: "first" })).data;
+  await finish(projectId, made.operations);
+  const { id } = made.snapshot;
+  await api.updateSnapshot(projectId, id, { snapshot: { name: "release" } });
+  const [listed] = (await api.listSnapshots(projectId)).data.snapshots;
+  assert.deepEqual([listed.id, listed.name, listed.source_branch_id], [id, "release", branchId]);
+
+  const shown = (await api.restoreSnapshot({ projectId, snapshotId: id }, { name: "shown" })).data;
+  await finish(projectId, shown.operations);
+  await api.deleteProjectBranch({ projectId, branchId: shown.branch.id });
+  await api.deleteSnapshot(projectId, id);
+  assert.deepEqual((await api.listSnapshots(projectId)).data.snapshots, []);
+
+  await api.setSnapshotSchedule(projectId, branchId, { schedule: [{ frequency: "daily" }] });
+  const { schedule } = (await api.getSnapshotSchedule(projectId, branchId)).data;
+  assert.equal(schedule[0].frequency, "daily");
+  await api.setSnapshotSchedule(projectId, branchId, { schedule: [] });
+}
+
 /** @param {string} projectId @param {string} main */
 async function manage(projectId, main) {
   const branch = { name: "preview/42", protected: true };
@@ -58,7 +79,7 @@ async function manage(projectId, main) {
   await api.updateProjectBranch(projectId, branchId, { branch: { protected: false } });
   await finish(projectId, (await api.deleteProjectBranch({ projectId, branchId })).data.operations);
 
-  await assert.rejects(api.listSnapshots(projectId), /status code 404/);
+  await keepSnapshot(projectId, main);
   await api.getAvailablePreloadLibraries(projectId);
   await api.getActiveRegions({});
   await api.getAuthDetails();

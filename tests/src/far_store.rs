@@ -88,6 +88,13 @@ impl FarStore {
         environment
     }
 
+    /// The same as a file for `--credentials-file`.
+    pub fn credentials(&self) -> String {
+        let [url, key, secret, _] =
+            self.environment().map(|(name, value)| format!("{name}={value}"));
+        [url, key, secret].join("\n")
+    }
+
     /// Starts a cluster that uses it, with further `arguments` of `varve up`.
     pub fn start_cluster(&self, arguments: &[&str]) -> Cluster {
         let store = format!("s3://{BUCKET}/far");

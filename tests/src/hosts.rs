@@ -267,6 +267,16 @@ impl Hosts {
         self.boot(host);
     }
 
+    /// Restarts a host with the key of `varve init` in its file.
+    pub fn give_password_key(&mut self, host: usize) {
+        let config = std::fs::read_to_string(self.config_file(host)).expect("a file");
+        let key = format!("password_key = '{}'", self.password_key);
+        std::fs::write(self.config_file(host), format!("{key}\n{config}")).expect("a file");
+        self.kill(host);
+        self.boot(host);
+        self.await_ready();
+    }
+
     /// Brings the endpoint to one of three hosts, by draining the others.
     pub async fn gather_on(&self, host: usize) {
         let others: Vec<String> =

@@ -166,19 +166,17 @@ pub async fn await_room_for_start(board: &Board, seal_dir: &Path) -> anyhow::Res
         let _ = spawn_blocking(move || fs::remove_dir_all(pages)).await;
         let disk = disk_space(seals)?;
         let message = format!(
-            "the start waits until {} MiB of the disk are free, and {} MiB are. If its unlogged \
-             tables cannot spill, free space, for example by stopping other endpoints. Or give \
-             those tables up: stop the endpoint, and delete {}",
+            "the start waits until {} MiB of the disk are free, and {} MiB are. Free space, for \
+             example by stopping other endpoints: each that runs keeps some aside. If this one has \
+             unlogged tables that cannot spill, you can also give those up: stop it, and delete {}",
             room_for_start(disk) >> 20,
             disk.free >> 20,
             seal_dir.display()
         );
-        board.update(|status| status.reason = Some(message.clone()));
-        board.problems.set(ProblemCode::DiskNearlyFull, "", message);
+        board.update(|status| status.reason = Some(message));
         sleep(QUIET_INTERVAL).await;
     };
     board.update(|status| status.reason = None);
-    board.problems.clear(ProblemCode::DiskNearlyFull, "");
     Ok(room)
 }
 

@@ -10,12 +10,13 @@ use std::collections::BTreeSet;
 use std::io::Read as _;
 use std::sync::Arc;
 
+use bucket::outage::Cause;
 use bucket::requests::uncounted;
 use bucket::{Bucket, BucketError, Credentials};
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use types::TenantId;
+use types::{HasCause as _, TenantId};
 
 use crate::envelope::{self, Key, Unreadable};
 use crate::error::BackupError;
@@ -69,6 +70,20 @@ pub fn damaged(key: &str) -> BackupError {
     BackupError::Damaged { key: key.into(), what: "damaged" }
 }
 
+/// An error of the second store. Its credentials do not come from where those of the first do.
+fn failed(error: BucketError) -> BackupError {
+    let is_about_credentials = |cause: &types::Cause| {
+        matches!(Cause::of(cause), Some(Cause::CredentialsRejected | Cause::NoCredentials))
+    };
+    match error.known_cause() {
+        Some(cause) if is_about_credentials(&cause) => BackupError::Store(format!(
+            "{}. Give the right ones with --credentials-file, which 'varve backup set' takes too",
+            cause.message
+        )),
+        _ => error.into(),
+    }
+}
+
 impl Repository {
     /// Sends no request.
     pub async fn open(access: &Access) -> Result<Repository, BackupError> {
@@ -99,7 +114,9 @@ impl Repository {
     /// Makes the store that of a cluster's backups, unless it is another's, or has another key.
     pub async fn claim(&self, tenant_id: TenantId) -> Result<(), BackupError> {
         if self.list(OWNERS, 1).await?.is_empty() {
-            uncounted(self.bucket.put(&self.owner_key(tenant_id), Bytes::new())).await?;
+            uncounted(self.bucket.put(&self.owner_key(tenant_id), Bytes::new()))
+                .await
+                .map_err(failed)?;
         }
         self.check_owner(tenant_id).await
     }
@@ -154,7 +171,7 @@ impl Repository {
         prefix: &str,
         limit: usize,
     ) -> Result<Vec<String>, BackupError> {
-        Ok(uncounted(self.bucket.list(prefix, limit)).await?)
+        uncounted(self.bucket.list(prefix, limit)).await.map_err(failed)
     }
 
     /// The names of the objects in a folder.
@@ -165,11 +182,11 @@ impl Repository {
     }
 
     pub(crate) async fn delete(&self, keys: &[String]) -> Result<(), BackupError> {
-        Ok(uncounted(self.bucket.delete_all(keys)).await?)
+        uncounted(self.bucket.delete_all(keys)).await.map_err(failed)
     }
 
     pub(crate) async fn remove_empty_folder(&self, folder: &str) -> Result<(), BackupError> {
-        Ok(uncounted(self.bucket.remove_empty_folders(folder)).await?)
+        uncounted(self.bucket.remove_empty_folders(folder)).await.map_err(failed)
     }
 
     /// The newest backups, up to `limit`, the newest first.
@@ -186,7 +203,7 @@ impl Repository {
         let own = self.key;
         let sealing = move || (envelope::seal(own, &key, content), key);
         let (bytes, key) = compute(sealing).await?;
-        Ok(uncounted(self.bucket.put(&key, bytes.into())).await?)
+        uncounted(self.bucket.put(&key, bytes.into())).await.map_err(failed)
     }
 
     async fn open_object(&self, key: &str) -> Result<Result<Vec<u8>, Unreadable>, BackupError> {
@@ -194,7 +211,7 @@ impl Repository {
             Err(BucketError::NotFound(_)) => {
                 return Err(BackupError::Damaged { key: key.into(), what: "missing" });
             }
-            bytes => bytes?,
+            bytes => bytes.map_err(failed)?,
         };
         let own = self.key;
         let key = key.to_owned();

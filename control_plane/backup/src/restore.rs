@@ -124,6 +124,11 @@ impl Backup {
         self.record.catalog.tenant_id
     }
 
+    /// See [`catalog::backup::Backups::series`].
+    pub fn series(&self) -> u64 {
+        self.record.series
+    }
+
     /// Absent if it is not encrypted.
     pub fn node_keys(&self) -> Option<&NodeKeys> {
         self.record.node_keys.as_ref()

@@ -36,6 +36,9 @@ pub struct Backups {
     pub requests: u64,
     /// The newest backup.
     pub last: Option<LastBackup>,
+    /// What `varve backup verify` has found missing or damaged among the objects of this series.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub damage: Option<String>,
 }
 
 /// A backup that was made.
@@ -52,6 +55,11 @@ pub struct LastBackup {
 }
 
 impl Backups {
+    /// Lets the next backup copy everything again. `series` must be random.
+    pub fn begin_series(&mut self, series: u64, now: Timestamp) {
+        (self.series, self.since, self.damage) = (series, now, None);
+    }
+
     /// Whether the next one is to begin. A clock that was set back delays none.
     pub fn is_due(&self, now: Timestamp) -> bool {
         let is_due_after = |last: &LastBackup| {

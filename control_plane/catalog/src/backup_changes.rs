@@ -49,7 +49,8 @@ impl Catalog {
             }
         }
         if let Some(backups) = &mut self.backups {
-            (backups.is_on_hold, backups.series, backups.last) = (true, random, None);
+            (backups.is_on_hold, backups.last) = (true, None);
+            backups.begin_series(random, since);
         }
         self.format_min = self.format_min.max(Some(FORMAT_WITH_BACKUPS));
         self.leave_sources(random)?;

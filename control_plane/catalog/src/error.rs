@@ -47,6 +47,9 @@ pub enum CatalogError {
     /// The name breaks the rule for branch names.
     #[error("'{0}' cannot be a branch's name: {rule}", rule = branch_name::RULE)]
     BadName(String),
+    /// The same for a snapshot.
+    #[error("'{0}' cannot be a snapshot's name: {rule}", rule = branch_name::RULE)]
+    BadSnapshotName(String),
     /// `main` cannot be deleted. Without it, `varve up` could never start the cluster again.
     #[error(
         "the branch 'main' stays for as long as the cluster. For a fresh start beside it, make \
@@ -239,7 +242,7 @@ impl CatalogError {
                 conflict(Code::Conflict)
             }
             Error::BranchExists(_) => conflict(Code::BranchExists),
-            Error::BadName(_) | Error::OtherProject(_) => {
+            Error::BadName(_) | Error::BadSnapshotName(_) | Error::OtherProject(_) => {
                 (StatusCode::BAD_REQUEST, Code::BranchNameInvalid)
             }
             Error::Changed(_) => conflict(Code::BranchChanged),

@@ -80,7 +80,7 @@ impl Catalog {
     pub fn check_new_snapshot(&self, name: &str) -> Result<(), CatalogError> {
         let unsigned = branch_name::short(name).trim_start_matches(SNAPSHOT_SIGN);
         if !branch_name::is_valid(&branch_name::full(branch_name::project(name), unsigned)) {
-            return Err(CatalogError::BadName(unsigned.into()));
+            return Err(CatalogError::BadSnapshotName(unsigned.into()));
         }
         match self.branches.named(name) {
             Some(_) => Err(CatalogError::SnapshotExists(unsigned.into())),

@@ -65,7 +65,11 @@ pub enum Backup {
     ///
     /// That is backups and their pruning, refreshes, following, expiry, scheduled snapshots,
     /// subscriptions and pg_cron. With --project, only that project's.
-    Resume,
+    Resume {
+        /// Even if the original has made a backup since the restore, and so seems to run.
+        #[arg(long)]
+        force: bool,
+    },
     /// Make no more backups. Those that exist stay in their store.
     Off,
 }
@@ -111,7 +115,7 @@ impl Backup {
             }
             Backup::Now { full } => now(full, options),
             Backup::List(place) => list(&place, options),
-            Backup::Resume => resume(options),
+            Backup::Resume { force } => resume(force, options),
             Backup::Off => {
                 let session = Session::open(options)?;
                 session.wait(session.api.delete(PATH))?;
@@ -284,7 +288,7 @@ fn list(place: &Place, options: &Options) -> anyhow::Result<()> {
     )
 }
 
-fn resume(options: &Options) -> anyhow::Result<()> {
+fn resume(force: bool, options: &Options) -> anyhow::Result<()> {
     let session = Session::open(options)?;
     confirm::ask(options, || {
         Ok(Some(
@@ -293,7 +297,7 @@ fn resume(options: &Options) -> anyhow::Result<()> {
                 .into(),
         ))
     })?;
-    let wanted = Resume { project: options.named_project().map(Into::into) };
+    let wanted = Resume { project: options.named_project().map(Into::into), force };
     let resumed: Resumed = session.wait(session.api.post("/v1/backup/resume", &wanted))?;
     resumed.warnings.iter().for_each(warn);
     if options.json {

@@ -15,7 +15,7 @@ use anyhow::{Context as _, ensure};
 use backup::{Access, Backup, BackupError, Progress};
 use catalog::roles::EndpointKind;
 use catalog::{Catalog, DEFAULT_PROJECT, MAIN};
-use control::backups::{overlap, store_access};
+use control::backups::{encrypt_secrets, overlap, store_access};
 use indicatif::BinaryBytes;
 use jiff::Timestamp;
 use node::directory::cluster::AUTHORITY_KEY_FILE;
@@ -39,9 +39,18 @@ pub struct Source<'a> {
     pub is_trial: bool,
 }
 
-/// Fills the store at `url`, and gives the cluster that `dir` will have its keys. Returns what is
-/// damaged or missing in the backup.
-pub fn fill(dir: &Path, url: &str, source: &Source<'_>) -> anyhow::Result<Vec<String>> {
+/// What a restore has learned of its backup.
+pub struct Filled {
+    /// See [`Backup::series`].
+    pub series: u64,
+    /// What is damaged or missing there.
+    pub damage: Vec<String>,
+    /// Whether it has all projects. Otherwise `damage` names those that it lacks.
+    pub has_all_projects: bool,
+}
+
+/// Fills the store at `url`, and gives the cluster that `dir` will have its keys.
+pub fn fill(dir: &Path, url: &str, source: &Source<'_>) -> anyhow::Result<Filled> {
     ensure!(
         !overlap(url, &source.access.url),
         "a restore only reads {}: name another place with --object-store",
@@ -72,7 +81,8 @@ pub fn fill(dir: &Path, url: &str, source: &Source<'_>) -> anyhow::Result<Vec<St
 
         let adjust = |catalog: &mut Catalog| {
             if let Some(settings) = &mut catalog.backups {
-                store_access(settings, &source.access, Some(key), backup.tenant_id())?;
+                let secrets = encrypt_secrets(&source.access, Some(key), backup.tenant_id())?;
+                store_access(settings, &source.access, secrets);
             }
             choose_ports(catalog, source.is_trial)
         };
@@ -89,7 +99,7 @@ pub fn fill(dir: &Path, url: &str, source: &Source<'_>) -> anyhow::Result<Vec<St
         let damage = damage?;
         display.update(0, 0, "the objects are copied");
         damage.iter().for_each(warn);
-        Ok(damage)
+        Ok(Filled { series: backup.series(), damage, has_all_projects: backup.name.missing == 0 })
     })
 }
 

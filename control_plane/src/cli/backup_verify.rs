@@ -9,12 +9,13 @@ use backup::Access;
 use catalog::branch::Branch;
 use catalog::{DEFAULT_PROJECT, MAIN, branch_name};
 use clap::Args;
+use control::backups::Damage;
 use control::branches::snapshots::Snapshot;
 use control::projects::{ProjectInfo, ProjectState};
 use node::directory::cluster::{Cluster, NewCluster, OBJECTS_DIR, object_store_url};
 use serde::Serialize;
 
-use crate::cli::backup_restore::{self, Source};
+use crate::cli::backup_restore::{self, Filled, Source};
 use crate::cli::{
     Options, Session, backup_source, interrupt, path_in, print, print_json, restore, temporary,
     warn,
@@ -112,8 +113,11 @@ impl Verify {
 
     fn check(&self, copy: &Options, source: &Source<'_>, own: &Options) -> anyhow::Result<Report> {
         let url = object_store_url(&copy.dir.join(OBJECTS_DIR).to_string_lossy())?;
-        let mut report =
-            Report { findings: backup_restore::fill(&copy.dir, &url, source)?, checked: vec![] };
+        let filled = backup_restore::fill(&copy.dir, &url, source)?;
+        if source.at.is_none() {
+            tell_cluster(own, source, &filled);
+        }
+        let mut report = Report { findings: filled.damage, checked: vec![] };
 
         // From here on there are processes to stop.
         let _signals = interrupt::defer();
@@ -153,6 +157,20 @@ impl Verify {
             names.extend(short.iter().map(|name| branch_name::full(&project, name)));
         }
         Ok(names)
+    }
+}
+
+/// Lets the status of the cluster in `options.dir` show what its newest backup lacks. That cluster
+/// may be absent, stopped or another one, so a failure is ignored.
+fn tell_cluster(options: &Options, source: &Source<'_>, filled: &Filled) {
+    let finding = filled.damage.first().cloned();
+    // The status names a missing project already, and one intact project says nothing of others.
+    if filled.has_all_projects
+        && (finding.is_some() || source.project.is_none())
+        && let Ok(session) = Session::connect(options)
+    {
+        let damage = Damage { series: filled.series, finding };
+        let _ = session.block_on(session.api.put::<()>("/v1/backup/damage", &damage));
     }
 }
 

@@ -262,6 +262,8 @@ pub fn list(session: &Session, options: &Options) -> anyhow::Result<()> {
         };
         let mut state = match endpoint.node {
             _ if endpoint.state == EndpointState::Asleep => word(endpoint.state),
+            Some(node) if endpoint.starting => format!("starting on {node}"),
+            None if endpoint.starting => "starting".into(),
             Some(node) if endpoint.state == EndpointState::Running => format!("running on {node}"),
             Some(node) if endpoint.node_is_down => format!("on {node}, which does not answer"),
             Some(node) => format!("starting on {node}"),

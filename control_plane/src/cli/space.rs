@@ -1,5 +1,6 @@
 //! `varve branch space`
 
+use catalog::branch_name::{self, SNAPSHOT_SIGN};
 use control::branches::space::BranchSpace;
 use control::branches::space::usage::{ClusterBytes, StoredBytes};
 use indicatif::BinaryBytes;
@@ -37,6 +38,9 @@ pub fn run(session: &Session, path: &str, json: bool) -> anyhow::Result<()> {
         }
     }
 
+    if branches.iter().any(is_snapshot) {
+        print("The pages that only a snapshot keeps are among FOR BRANCHES of its branch.")?;
+    }
     for branch in &branches {
         let name = short_name(branch);
         if branch.deleted {
@@ -101,6 +105,10 @@ fn short_name(branch: &BranchSpace) -> String {
     branch.name.replace(&id, &id[..8])
 }
 
+fn is_snapshot(branch: &BranchSpace) -> bool {
+    branch_name::short(&branch.name).starts_with(SNAPSHOT_SIGN)
+}
+
 fn row(branch: &BranchSpace) -> Vec<String> {
     let space = branch.space.clone().unwrap_or_default();
     let stored = stored(branch);
@@ -126,6 +134,7 @@ fn row(branch: &BranchSpace) -> Vec<String> {
         branch
             .history
             .as_ref()
+            .filter(|_history| !is_snapshot(branch))
             .map(|history| [duration::in_words(history.seconds), oldest_moment(history)])
             .unwrap_or_default(),
     );

@@ -59,7 +59,11 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
 
     let processes = status.processes.iter().map(|process| {
         let record = &process.record;
-        let state = if process.running { "running" } else { "stopped" };
+        let state = match process.running {
+            true if is_waiting(&status.problem_details, &record.id) => "waiting",
+            true => "running",
+            false => "stopped",
+        };
         let name = process
             .node
             .as_ref()
@@ -125,6 +129,11 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
     print_plan(&status.plan)?;
     print_notices(&status.notices)?;
     status.problems.iter().try_for_each(|problem| print(format_args!("\n! {}", as_typed(problem))))
+}
+
+/// Whether the process `id` is an endpoint whose start waits for something.
+fn is_waiting(problems: &[ClusterProblem], id: &str) -> bool {
+    problems.iter().any(|one| one.process == id && one.problem.code == ProblemCode::Waiting)
 }
 
 fn print_plan(plan: &PlanStatus) -> anyhow::Result<()> {

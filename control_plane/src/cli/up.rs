@@ -183,6 +183,10 @@ impl Up {
         let ready = match ready {
             // The damage of `main` has been named, and holds up no other project.
             Err(_) if !restored.has_main() => Ready::of(&Cluster::open(&options.dir)?, None),
+            Err(error) if !damage.is_empty() => {
+                warn(format_args!("{error:#}"));
+                Ready::of(&Cluster::open(&options.dir)?, None)
+            }
             ready => ready?,
         };
         if !self.no_wait {
@@ -216,7 +220,7 @@ impl Up {
         let access = self.secrets.access(store)?;
         let at = backup_source::time(self.at.as_deref())?;
         let source = backup_restore::Source { access, at, project: None, is_trial: false };
-        backup_restore::fill(&options.dir, &url, &source)
+        Ok(backup_restore::fill(&options.dir, &url, &source)?.damage)
     }
 
     fn print_ready(&self, mut ready: Ready, options: &Options) -> anyhow::Result<()> {

@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use catalog::roles::EndpointKind;
-use catalog::{DEFAULT_PROJECT, refresh};
+use catalog::{DEFAULT_PROJECT, branch_name, refresh};
 use control::api::PROJECT_PATHS;
 use control::status::ClusterStatus;
 use control::status::findings::ClusterProblem;
@@ -29,7 +29,7 @@ const NOTICES: [ProblemCode; 6] = [
 ];
 
 /// Waits for `work`. If that takes long, `report` gets each problem once, except those of
-/// projects that the work has nothing to do with.
+/// projects and endpoints that the work has nothing to do with.
 pub async fn with_reports<T>(
     api: &ApiClient,
     report: impl Fn(&str),
@@ -58,7 +58,9 @@ async fn keep_reporting(api: &ApiClient, report: impl Fn(&str)) -> Infallible {
             let is_told =
                 awaited.ends_with("/import") && problem.code == ProblemCode::SourceTrouble.as_str();
             let is_notice = NOTICES.iter().any(|code| problem.code == code.as_str());
-            if is_told || is_notice || project.is_some_and(|project| !concerns(&project)) {
+            let is_elsewhere = project.is_some_and(|project| !concerns(&project))
+                || is_of_other_branch(awaited, &process);
+            if is_told || is_notice || is_elsewhere {
                 continue;
             }
             // Messages count seconds and bytes, so they differ each time. All safekeepers tend to
@@ -90,6 +92,19 @@ fn may_wait_for(path: &str, project: &str, refreshes: &[(&str, &str)]) -> bool {
     }
 }
 
+/// Whether the call of `path` is about the endpoints of one branch, and `process` is an endpoint of
+/// another.
+fn is_of_other_branch(path: &str, process: &str) -> bool {
+    let route = path.split_once('?').map_or(path, |(route, _)| route);
+    let Some((_, branch)) = EndpointKind::of_process(process) else { return false };
+    match Vec::from_iter(route.split('/').skip(2))[..] {
+        ["endpoints", name, ..] | ["projects", _, "endpoints", name, ..] => {
+            branch_name::in_url(branch_name::short(&branch)).is_ok_and(|own| own != name)
+        }
+        _ => false,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -102,6 +117,15 @@ mod tests {
         assert_eq!(projects("/v1/branches?wait=true"), [true, false]);
         assert_eq!(projects("/v1/imports"), [false, false]);
         assert_eq!(projects("/v1/safekeepers/1"), [true, true]);
+    }
+
+    #[test]
+    fn a_start_is_told_of_its_own_branch_and_of_storage() {
+        let processes =
+            ["endpoint-shop%3Aa%2Fb", "replica-shop%3Aa%2Fb", "endpoint-shop%3Ac", "proxy"];
+        let others = |path| processes.map(|process| is_of_other_branch(path, process));
+        assert_eq!(others("/v1/projects/shop/endpoints/a%2Fb/start?"), [false, false, true, false]);
+        assert_eq!(others("/v1/projects/shop/branches"), [false; 4]);
     }
 
     #[test]

@@ -2,7 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
-use harness::{Cluster, eventually, metric, query};
+use harness::{
+    Cluster, Distance, FarStore, Hosts, OUTSIDE, eventually, in_own_network, metric, query,
+};
 use serde_json::{Value, json};
 
 const ROWS: &str = "SELECT string_agg(v::text, ' ' ORDER BY v) FROM t";
@@ -91,8 +93,10 @@ fn a_cluster_comes_back_beside_its_original_with_its_passwords_and_its_past() {
     assert!(copy.refused(&["backup", "now"]).1.contains("may still make"));
     assert_eq!(sizes(&store), before, "a restore only reads");
 
+    back_up(&cluster, &["main"]);
+    assert!(copy.refused(&["backup", "resume"]).1.contains("the original seems to run"));
     cluster.varve(&["down"]);
-    copy.varve(&["backup", "resume"]);
+    copy.varve(&["backup", "resume", "--force"]);
     assert_ne!(copy.sql("main", workers), "0");
     back_up(&copy, &["main", "dev", "shop:main"]);
     eventually("nothing is wrong", || copy.problems() == "[]");
@@ -152,13 +156,65 @@ fn one_project_comes_back_and_a_backup_is_verified_and_mends_the_first_store() {
     let scrub = cluster.json(&["scrub"]);
     assert!(scrub["damaged"] == json!([]) && scrub["repaired"] != json!([]), "{scrub}");
 
+    // The status keeps what a check has found, until everything is copied again.
+    let size = |file: &PathBuf| file.metadata().expect("a file").len();
+    let largest = files_below(store.as_ref()).into_iter().max_by_key(size).expect("an object");
+    std::fs::remove_file(largest).expect("an object");
+    assert!(!cluster.output(&["backup", "verify", &work[0], &work[1]]).status.success());
+    assert!(cluster.problems().contains("is missing"));
+    for branch in ["main", "old:main", "old:dev", "first:main", "shop:main"] {
+        cluster.varve(&["endpoint", "stop", branch]);
+    }
+    cluster.varve(&["backup", "now", "--full"]);
+    assert!(!cluster.problems().contains("is missing"));
+
     // A second store that is away stops nothing else.
     std::fs::rename(&store, beside(&cluster, "away")).expect("a folder");
     assert!(cluster.refused(&["backup", "now"]).1.contains("has lost the backups"));
-    assert!(cluster.problems().contains("has lost the backups"));
+    eventually("it is named", || cluster.problems().contains("has lost the backups"));
     insert(&cluster, "main", 8);
     cluster.varve(&["backup", "off"]);
     eventually("nothing is wrong", || cluster.problems() == "[]");
+}
+
+#[test]
+fn backups_go_on_after_a_failover_and_bring_the_hosts_data_back_from_another_s3_server() {
+    in_own_network(async {
+        let mut hosts = Hosts::start_with_folder(3);
+        let second = FarStore::start(OUTSIDE, Distance::default());
+        let [credentials, key, copy] = ["credentials", "backup.key", "copy"]
+            .map(|name| hosts.dir(0).with_file_name(name).display().to_string());
+        std::fs::write(&credentials, second.credentials()).expect("a file");
+        let access = ["s3://varve/backups", "--credentials-file", &credentials, "--key-file", &key];
+        let commit_and_back_up = |hosts: &Hosts, value: u32| {
+            let sql =
+                format!("CREATE TABLE IF NOT EXISTS t (v int); INSERT INTO t VALUES ({value})");
+            let host = hosts.running()[0];
+            hosts.varve(host, &["psql", "-c", &sql]);
+            hosts.varve(host, &["backup", "now"]);
+        };
+        let set = [&["backup", "set"], &access[..], &["--every", "1h"]].concat();
+        assert!(hosts.refused(1, &set).contains("password_key"));
+        hosts.give_password_key(1);
+        hosts.varve(1, &set);
+        commit_and_back_up(&hosts, 1);
+
+        let nodes = hosts.status(1)["nodes"].as_array().cloned().expect("a list");
+        let lost = 1 + nodes.iter().position(|node| node["in_control"] == true).expect("a node");
+        hosts.kill(lost);
+        hosts.commit_through(hosts.running()[0]).await;
+        commit_and_back_up(&hosts, 2);
+
+        hosts.running().into_iter().for_each(|host| hosts.kill(host));
+        std::fs::remove_dir_all(&hosts.object_store).expect("the first store");
+        let on_copy =
+            |arguments: &[&str]| hosts.output(0, &[&["--dir", &copy], arguments].concat());
+        let restored = on_copy(&[&["up", "--restore-from"], &access[..]].concat());
+        let rows = on_copy(&["psql", "-XAtc", ROWS]).stdout;
+        on_copy(&["down"]);
+        assert!(restored.status.success(), "{restored:?}");
+        assert_eq!(String::from_utf8_lossy(&rows).trim(), "1 2");
+    });
 }
 
 #[test]

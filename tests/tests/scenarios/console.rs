@@ -117,6 +117,20 @@ fn use_a_branch(cluster: &Cluster, browser: &Browser) {
     assert!(!branch_names(cluster).contains("cart"));
 }
 
+fn use_a_snapshot(cluster: &Cluster, browser: &Browser) {
+    cluster.varve(&["snapshot", "create", "release"]);
+    browser.sees("Snapshots");
+    browser.screenshot("snapshots");
+    browser.click("Branch…");
+    browser.enter("Name", &format!("audit{}", keys::ENTER));
+    browser.sees("The branch audit is ready");
+    browser.click("Delete…");
+    browser.click("Delete snapshot");
+    browser.sees("The snapshot release is deleted");
+    assert_eq!(cluster.json(&["snapshot", "list"]), json!([]));
+    cluster.varve(&["branch", "delete", "audit"]);
+}
+
 fn stop_a_protected_branch(cluster: &Cluster, browser: &Browser) {
     cluster.varve(&["branch", "set", "rescue", "--protected"]);
     browser.click("rescue");
@@ -272,6 +286,7 @@ fn each_page_and_action_works() {
     browser.enter("Find", "");
 
     use_a_branch(&cluster, &browser);
+    use_a_snapshot(&cluster, &browser);
     stop_a_protected_branch(&cluster, &browser);
     look_at_the_cluster(&cluster, &browser);
     use_a_project_key(&cluster, &browser);

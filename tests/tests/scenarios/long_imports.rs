@@ -150,12 +150,7 @@ fn a_follower_moves_when_its_host_is_lost() {
         let url = format!("postgresql://mover:{PASSWORD}@{}:{}/app", OUTSIDE, source.port);
         let import = ["import", &url, "--project", "prod", "--follow"];
         assert!(hosts.refused(2, &import).contains("password_key"));
-        let config = std::fs::read_to_string(hosts.config_file(1)).unwrap();
-        let key = format!("password_key = '{}'", hosts.password_key);
-        std::fs::write(hosts.config_file(1), format!("{key}\n{config}")).unwrap();
-        hosts.kill(1);
-        hosts.boot(1);
-        hosts.await_ready();
+        hosts.give_password_key(1);
         hosts.varve(2, &import);
 
         for row in 2..4 {

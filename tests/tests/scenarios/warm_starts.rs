@@ -357,6 +357,9 @@ fn a_start_on_a_full_disk_waits_and_keeps_the_unlogged_tables() {
     std::thread::scope(|scope| {
         scope.spawn(|| cluster.output(&["endpoint", "start"]));
         eventually("the wait is named", || cluster.problems().contains("the start waits until"));
+        assert_eq!(cluster.problems().matches("the start waits until").count(), 1);
+        assert!(cluster.varve(&["endpoint", "list"]).contains("starting"));
+        assert!(cluster.varve(&["status"]).contains(" waiting "));
         cluster.varve(&["endpoint", "stop"]);
         std::fs::remove_file(&filler).expect("a file");
     });

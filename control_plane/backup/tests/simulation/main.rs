@@ -138,6 +138,7 @@ async fn back_up_again_and_again(
 async fn each_backup_of_a_changing_cluster_is_whole_without_the_first_store() {
     let seeds = std::env::var("VARVE_SEEDS").map_or(6, |count| count.parse().unwrap());
     let mut pruned = 0;
+    let mut inherited = 0;
     for seed in 0..seeds {
         println!("seed {seed}");
         let world = World::new(seed, 1).await;
@@ -163,11 +164,12 @@ async fn each_backup_of_a_changing_cluster_is_whole_without_the_first_store() {
             .partition(|promise| names.iter().any(|name| name.number == promise.name.number));
         assert!(kept.len() >= 3);
         pruned += gone.len();
+        inherited += usize::from(world.has_inherited().await);
         for promise in kept {
             promise.check(&repository).await;
         }
     }
-    assert!(pruned > 0);
+    assert!(pruned > 0 && inherited > 0, "{pruned} pruned, {inherited} inherited");
 }
 
 /// A cluster in which each project has some commits, and a first backup of it.

@@ -195,6 +195,7 @@ impl World {
                 self.add_timeline(&branch.name, id, branch, past, Stage::Draft).await;
                 self.change(|catalog| catalog.switch_timeline(branch, id, None)).unwrap();
             }
+            94..97 => self.hide_all().await,
             _ if branch.short_name() != catalog::MAIN => self.delete(branch).await,
             _ => {}
         }
@@ -254,6 +255,28 @@ impl World {
             .create(id, Origin::Branch { ancestor, lsn }, serde_json::Value::Null)
             .await
             .unwrap();
+    }
+
+    /// Keeps of deleted timelines only what their children need, which those then inherit.
+    async fn hide_all(&self) {
+        let catalog = self.now();
+        for Branch { timeline_id: id, .. } in catalog.branches.all().filter(|own| own.deleting) {
+            let timeline = self.storage.open_timeline(*id).await.unwrap();
+            timeline.flush().await.unwrap();
+            timeline.hide().await.unwrap();
+            self.storage.advance_cutoff(&timeline, Lsn::MAX).await.unwrap();
+        }
+    }
+
+    /// Whether some branch has inherited from its parent, and left it.
+    pub async fn has_inherited(&self) -> bool {
+        let mut has_left = false;
+        for branch in self.now().live_branches().filter(|own| own.stage == Stage::Complete) {
+            let timeline = self.storage.open_timeline(branch.timeline_id).await.unwrap();
+            let base = timeline.ancestor().map(|(base, _)| base.id());
+            has_left |= base != branch.ancestor.map(|at| at.timeline_id);
+        }
+        has_left
     }
 
     /// Deletes a branch, and the timelines that only it has needed.

@@ -9,7 +9,7 @@ use super::permissions::Rights;
 use super::{Answer, Shared, to_the_end};
 use crate::backups::project::{self, Plan, RestoreProject};
 use crate::backups::{
-    self, BackUpNow, BackupEntry, BackupStatus, Resume, Resumed, SetBackups, repair,
+    self, BackUpNow, BackupEntry, BackupStatus, Damage, Resume, Resumed, SetBackups, repair,
 };
 
 /// Where backups go, and how they stand.
@@ -98,6 +98,11 @@ pub async fn repair_from_backup(_: Admin, State(state): Shared) -> Answer<Vec<St
 /// For a worker, and for commands on the hosts.
 pub async fn get_access(_: Admin, State(state): Shared) -> Answer<Access> {
     backups::access(&state).await.map(Json)
+}
+
+/// For `varve backup verify`.
+pub async fn note_damage(_: Admin, State(state): Shared, Json(damage): Json<Damage>) -> Answer<()> {
+    backups::note_damage(&state, damage).await.map(Json)
 }
 
 /// For a worker.

@@ -110,6 +110,7 @@ fn of_cluster() -> Vec<Route> {
         post   "/v1/backup/now"                     Cluster Body    backups::request_backup;
         post   "/v1/backup/resume"                  Cluster Body    backups::resume;
         get    "/v1/backup/access"                  Token   Nothing backups::get_access;
+        put    "/v1/backup/damage"                  Token   Body    backups::note_damage;
         get    "/v1/backups"                        Cluster Nothing backups::list_backups;
         get    "/v1/safekeepers"                    Cluster Nothing safekeepers::list_safekeepers;
         post   "/v1/safekeepers"                    Cluster Body    safekeepers::add_safekeeper;

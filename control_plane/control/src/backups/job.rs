@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use anyhow::Context as _;
 use async_trait::async_trait;
 use backup::{BackupError, Made, NodeKeys, Progress, Repository, Request};
 use catalog::Catalog;
@@ -19,7 +20,7 @@ use jiff::Timestamp;
 use node::directory::password::PasswordKey;
 use node::public::authority;
 use node::shared::state::{BackupAttempt, SharedState};
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 use types::{Lsn, TimelineId};
 use wire::http::ApiError;
 use wire::problems::ProblemCode;
@@ -27,8 +28,6 @@ use wire::problems::ProblemCode;
 use super::{open, repair};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The longest pause after a backup that has failed.
-const RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
 /// How much the catalog keeps of what a backup could not copy.
 const FAILURES_MAX: usize = 10;
 
@@ -61,51 +60,42 @@ impl backup::Cluster for Running<'_> {
     }
 }
 
-/// What the node in control knows of backups ends with its control.
-struct Forget<'a>(&'a SharedState);
-
-impl Drop for Forget<'_> {
-    fn drop(&mut self) {
-        *self.0.backup_attempt.lock() = BackupAttempt::default();
-        self.0.problems.clear(ProblemCode::BackupNotPruned, "");
-    }
-}
-
 fn settings_of(state: &SharedState) -> Option<Backups> {
     state.node.view().catalog?.backups.clone()
 }
 
 /// Never returns.
 pub async fn run(state: &SharedState) {
-    let _forget = Forget(state);
-    // After a failure: the request that was tried, and when it is tried again.
-    let mut retry: Option<(u64, Instant)> = None;
     loop {
-        sleep(POLL_INTERVAL).await;
-        let Some(settings) = settings_of(state) else {
-            drop(Forget(state));
-            retry = None;
-            continue;
-        };
-        let must_wait =
-            retry.is_some_and(|(request, at)| request == settings.requests && Instant::now() < at);
-        if must_wait || !settings.is_due(Timestamp::now()) {
-            continue;
+        state.node.until(|view| view.catalog.as_ref()?.backups.is_some().then_some(())).await;
+        let job = state.jobs.add("make a backup", POLL_INTERVAL);
+        let mut job = job.failing_as(ProblemCode::BackupFailing).with_long_rounds();
+        while let Some(settings) = settings_of(state) {
+            job.round(back_up_if_due(state, &settings)).await;
         }
-
-        let progress = Progress::default();
-        let outcome = tokio::select! {
-            outcome = back_up(state, &settings, &progress) => outcome,
-            () = watch(state, &settings, &progress) => Ok(()),
-        };
-        let failure = outcome.err().map(|error| (settings.requests, error.to_string()));
-        if let Some((_, why)) = failure.as_ref().filter(|_failure| retry.is_none()) {
-            tracing::warn!("the backup has failed: {why}");
-        }
-        let delay = RETRY_DELAY_MAX.min(Duration::from_secs(settings.every_seconds));
-        retry = failure.is_some().then(|| (settings.requests, Instant::now() + delay));
-        *state.backup_attempt.lock() = BackupAttempt { progress: None, failure };
+        forget(state);
     }
+}
+
+/// Drops what this node knows of backups, since they are off or another node makes them.
+pub fn forget(state: &SharedState) {
+    *state.backup_attempt.lock() = BackupAttempt::default();
+    state.problems.clear(ProblemCode::BackupNotPruned, "");
+}
+
+async fn back_up_if_due(state: &SharedState, settings: &Backups) -> Result<(), BackupError> {
+    if !settings.is_due(Timestamp::now()) {
+        return Ok(());
+    }
+
+    let progress = Progress::default();
+    let outcome = tokio::select! {
+        outcome = Box::pin(back_up(state, settings, &progress)) => outcome,
+        () = watch(state, settings, &progress) => Ok(()),
+    };
+    let failure = outcome.as_ref().err().map(|error| (settings.requests, error.to_string()));
+    *state.backup_attempt.lock() = BackupAttempt { progress: None, failure };
+    outcome
 }
 
 /// Shows the progress of a backup. Returns once that is no longer wanted.
@@ -128,7 +118,7 @@ async fn back_up(
     let repository = open(state, settings).await?;
     // A damaged layer would keep its project out of this backup.
     if let Err(error) = repair::from(state, &repository).await {
-        tracing::debug!("nothing was repaired from the backups: {error}");
+        tracing::warn!("nothing was repaired from the backups: {error}");
     }
 
     let began_at = Timestamp::now();
@@ -161,7 +151,11 @@ async fn back_up(
         }
         Ok::<(), ApiError>(())
     };
-    state.catalog.update(note).await.map_err(anyhow::Error::from)?;
+    state
+        .catalog
+        .update(note)
+        .await
+        .context("the backup is whole, but the catalog does not say so")?;
     state.update_view().await;
     prune(state, settings, &repository).await;
     Ok(())

@@ -10,6 +10,7 @@ pub mod project;
 pub mod repair;
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use backup::{Access, BackupError, Key, RecordName, Repository};
 use bucket::Credentials;
@@ -22,9 +23,10 @@ use jiff::Timestamp;
 use node::directory::cluster::object_store_url;
 use node::directory::password::{NO_KEY, PasswordKey};
 use node::directory::private_files::make_private_dir;
-use node::shared::blocking::{self, internal};
+use node::shared::blocking;
 use node::shared::state::SharedState;
 use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
 use types::TenantId;
 use wire::http::{ApiError, ErrorCode};
 
@@ -35,6 +37,8 @@ const EVERY_SECONDS_DEFAULT: u64 = 300;
 const KEEP_SECONDS_DEFAULT: u64 = 30 * 24 * 3600;
 /// Endpoints that are restarted at the same time.
 const RESTARTS_MAX: usize = 8;
+/// Longest that the end of a hold waits for the store of the backups.
+const LOOK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Where backups are to go. What is absent stays as it is, except the credentials of another
 /// store.
@@ -75,6 +79,18 @@ pub struct Resume {
     /// Only this project. If absent: the backups, and all projects whose original is not in this
     /// cluster.
     pub project: Option<String>,
+    /// Even if the original has made a backup since the restore, and so seems to run.
+    pub force: bool,
+}
+
+/// What a check of a backup has found.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Damage {
+    /// The number of that backup's series.
+    pub series: u64,
+    /// The first object that is missing or damaged, for people. Absent if all are intact.
+    pub finding: Option<String>,
 }
 
 /// What was turned on.
@@ -161,21 +177,24 @@ fn are_off() -> ApiError {
     )
 }
 
-/// Puts an `access` into `settings`. Its secrets are encrypted with the nodes' `key`.
-pub fn store_access(
-    settings: &mut Backups,
+/// The secrets of an `access`, if it has any, encrypted with the nodes' `key`.
+pub fn encrypt_secrets(
     access: &Access,
     key: Option<PasswordKey>,
     tenant_id: TenantId,
-) -> anyhow::Result<()> {
-    settings.encrypted_secrets = match key {
-        _ if access.key.is_none() && access.credentials.is_none() => None,
-        Some(key) => Some(key.encrypt(&serde_json::to_string(access)?, tenant_id)?),
+) -> anyhow::Result<Option<String>> {
+    match key {
+        _ if access.key.is_none() && access.credentials.is_none() => Ok(None),
+        Some(key) => Ok(Some(key.encrypt(&serde_json::to_string(access)?, tenant_id)?)),
         None => anyhow::bail!("the key and the credentials cannot be stored safely: {NO_KEY}"),
-    };
+    }
+}
+
+/// Puts an `access` with its encrypted `secrets` into `settings`.
+pub fn store_access(settings: &mut Backups, access: &Access, secrets: Option<String>) {
+    settings.encrypted_secrets = secrets;
     settings.url.clone_from(&access.url);
     settings.is_encrypted = access.key.is_some();
-    Ok(())
 }
 
 /// The inverse of [`store_access`].
@@ -299,6 +318,9 @@ pub async fn set(
     };
     let credentials = new.credentials.or(known.credentials.filter(|_own| known.url == url));
     let access = Access { url, credentials, key: new.key.or(known.key) };
+    // After a refusal the caller may drop a new key, so none may follow the claim for that key.
+    let secrets = encrypt_secrets(&access, *state.node.password_key.lock(), catalog.tenant_id)
+        .map_err(|error| ApiError::conflict(ErrorCode::Conflict, error.to_string()))?;
 
     let repository = Repository::open(&access).await.map_err(failed)?;
     repository.claim(catalog.tenant_id).await.map_err(failed)?;
@@ -328,6 +350,7 @@ pub async fn set(
                 is_on_hold: has_backups && catalog.first.hold.is_some(),
                 requests: old.map_or(0, |old| old.requests),
                 last: None,
+                damage: None,
             },
         };
         settings.every_seconds = new.every_seconds.unwrap_or(settings.every_seconds);
@@ -335,8 +358,7 @@ pub async fn set(
             settings.keep_seconds = (seconds > 0).then_some(seconds);
         }
         settings.requests += 1;
-        let key = *state.node.password_key.lock();
-        store_access(&mut settings, &access, key, catalog.tenant_id).map_err(internal)?;
+        store_access(&mut settings, &access, secrets.clone());
         catalog.backups = Some(settings);
         Ok::<(), ApiError>(())
     };
@@ -361,7 +383,7 @@ pub async fn request(state: &SharedState, now: BackUpNow) -> Result<BackupStatus
         }
         settings.requests += 1;
         if now.full {
-            (settings.series, settings.since) = (rand::random(), Timestamp::now());
+            settings.begin_series(rand::random(), Timestamp::now());
         }
         Ok(())
     };
@@ -369,9 +391,45 @@ pub async fn request(state: &SharedState, now: BackUpNow) -> Result<BackupStatus
     get(state).await
 }
 
+/// Keeps the result of a check for the status, unless a new series has begun since.
+pub async fn note_damage(state: &SharedState, damage: Damage) -> Result<(), ApiError> {
+    let note = |catalog: &mut Catalog| {
+        if let Some(settings) = catalog.backups.as_mut().filter(|own| own.series == damage.series) {
+            settings.damage.clone_from(&damage.finding);
+        }
+        Ok(())
+    };
+    state.catalog.update(note).await
+}
+
+/// Fails if the original of this restored cluster has lately made a backup. A store that cannot be
+/// read tells nothing, and must not keep a restored cluster from its work.
+async fn check_original_is_gone(state: &SharedState) -> Result<(), ApiError> {
+    let catalog = state.catalog.get().await?;
+    let Some(settings) = catalog.backups.as_ref().filter(|own| own.is_on_hold) else {
+        return Ok(());
+    };
+    let newest = timeout(LOOK_TIMEOUT, async { open(state, settings).await?.records(1).await });
+    let Ok(Ok(newest)) = newest.await else { return Ok(()) };
+    let Some(RecordName { ended_at, .. }) = newest.first() else { return Ok(()) };
+    let age = Timestamp::now().duration_since(*ended_at).unsigned_abs();
+    if *ended_at > settings.since && age < settings.age_max() {
+        let message = format!(
+            "the original seems to run: it has made a backup at {ended_at:.0}, which is after this \
+             restore. Once you have stopped it for good, repeat this with --force"
+        );
+        return Err(ApiError::conflict(ErrorCode::Conflict, message));
+    }
+    Ok(())
+}
+
 /// Ends the hold on what was restored. An endpoint that a crash keeps from its restart holds back
 /// its subscriptions and jobs until its next start.
-pub async fn resume(state: &SharedState, Resume { project }: Resume) -> Result<Resumed, ApiError> {
+pub async fn resume(state: &SharedState, wanted: Resume) -> Result<Resumed, ApiError> {
+    let Resume { project, force } = wanted;
+    if !force {
+        check_original_is_gone(state).await?;
+    }
     let end = |catalog: &mut Catalog| {
         project.iter().try_for_each(|name| catalog.check_project(name))?;
         let is_meant = |name: &&str| match &project {

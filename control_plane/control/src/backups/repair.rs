@@ -6,6 +6,7 @@
 //! the put it is missing, which the scrub names too, and the same repair mends.
 
 use backup::{Backup, BackupError, Repository};
+use bucket::BucketError;
 use futures::future::join_all;
 use node::shared::state::SharedState;
 use wire::http::ApiError;
@@ -44,7 +45,11 @@ pub(super) async fn from(
             Err(error) => return Err(error),
         };
         // The scrub lists it until it has read it again.
-        if !state.bucket.get(&key).await.is_ok_and(|present| present == content) {
+        let is_whole = match state.bucket.get(&key).await {
+            Err(BucketError::NotFound(_)) => false,
+            present => present? == content,
+        };
+        if !is_whole {
             state.bucket.delete(&key).await?;
             state.bucket.put_if_absent(&key, content).await?;
             tracing::warn!(object = key, "repaired damage from the backup");

@@ -19,7 +19,7 @@ use node::shared::blocking::internal;
 use node::shared::node::Operation;
 use node::shared::state::SharedState;
 use node::supervisor::{computes, endpoint_files};
-use planner::observed::report::ScriptState;
+use planner::observed::report::{EndpointReport, ScriptState};
 use serde::{Deserialize, Serialize};
 use tokio::sync::OwnedMutexGuard;
 use types::Generation;
@@ -65,6 +65,9 @@ pub struct Endpoint {
     /// `running` or `stopped`; `asleep` only if it has been told to sleep.
     #[schema(value_type = String)]
     pub state: EndpointState,
+    /// Its start has begun, and it accepts no connections yet, whatever `state` says.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub starting: bool,
     /// How to connect, with the generated password if the cluster keeps it; only while it is
     /// running, and only in the first project.
     pub connection_string: Option<String>,
@@ -165,7 +168,10 @@ pub fn describe(
     let hosts = hosts_of(state, branch, kind);
     let period = catalog.sleep_period(branch, kind);
     let rests = period.is_some() && !placement.should_run && branch.is_startable_by_clients(kind);
-    let endpoint_state = match node.view().endpoint(branch, kind) {
+    let view = node.view();
+    let is_starting =
+        |report: &EndpointReport| report.is_waking || (report.boot_id.is_none() && !report.is_down);
+    let endpoint_state = match view.endpoint(branch, kind) {
         Some(report) if report.is_asleep && !report.is_waking => EndpointState::Asleep,
         _ if hosts.is_some() => EndpointState::Running,
         _ if rests => EndpointState::Asleep,
@@ -201,7 +207,8 @@ pub fn describe(
         present_size: None,
         id: catalog.endpoint_id(branch.branch_id, kind),
         state: endpoint_state,
-        script: node.view().script_state(branch),
+        starting: placement.should_run && view.endpoint(branch, kind).is_some_and(is_starting),
+        script: view.script_state(branch),
         sleep_after_seconds: period.map(|period| period.as_secs()),
         kept_awake_by: vec![],
         connection_string,
@@ -212,7 +219,7 @@ pub fn describe(
         } else {
             placement.node_id.map(|id| node.roster.get().name_of(id))
         },
-        node_is_down: placement.node_id.is_some_and(|id| !node.view().reports.contains_key(&id)),
+        node_is_down: placement.node_id.is_some_and(|id| !view.reports.contains_key(&id)),
     }
 }
 
@@ -287,8 +294,25 @@ async fn start_on(
     }
     if kind.is_replica() {
         write_checkpoint(state, name).await?;
+    } else {
+        check_may_follow(&*state.catalog.get().await?, name)?;
     }
     placement::start(state, name, kind, why).await
+}
+
+/// Fails if the primary of the branch `name` is a follower that a restore has put on hold.
+fn check_may_follow(catalog: &Catalog, name: &str) -> Result<(), ApiError> {
+    let branch = catalog.live_branch(name)?;
+    let project = branch.project();
+    let has_source = catalog.import_of(project).is_some_and(|import| import.source.is_some());
+    if branch.is_followed && has_source && catalog.system_of(branch).hold.is_some() {
+        let message = format!(
+            "'{project}' comes from a backup, and follows its source only after 'varve backup \
+             resume --project {project}'. Its replicas and branches can be used now"
+        );
+        return Err(ApiError::conflict(ErrorCode::Conflict, message));
+    }
+    Ok(())
 }
 
 /// Starts the primary of a branch that [lacks a checkpoint](Branch::lacks_checkpoint), and stops it

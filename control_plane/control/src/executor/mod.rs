@@ -95,6 +95,7 @@ pub async fn run(state: Arc<SharedState>) {
         executor.tasks.shutdown().await;
         usage::save_last(&state).await;
         observer::forget(&state);
+        backups::job::forget(&state);
         for problem in state.problems.list() {
             if let Some(code) =
                 ProblemCode::parse(&problem.code).filter(|code| CONTROLLERS_PROBLEMS.contains(code))

@@ -49,9 +49,16 @@ pub fn check(
     }
 
     let Some((settings, status)) = catalog.backups.as_ref().zip(status) else { return };
-    if !status.failures.is_empty() {
-        let message = format!("the last backup is not whole: {}", status.failures.join("; "));
-        findings.add(CONTROL_PLANE, ProblemCode::BackupFailing, "", message);
+    if let Some(last) = settings.last.as_ref().filter(|last| !last.failures.is_empty()) {
+        let message = format!("the last backup is not whole: {}", last.failures.join("; "));
+        findings.add(CONTROL_PLANE, ProblemCode::BackupFailing, "copied", message);
+    }
+    if let Some(damage) = &settings.damage {
+        let message = format!(
+            "the newest backup cannot be restored whole, and later ones need the same objects: \
+             {damage}. Run 'varve backup now --full', which copies everything again"
+        );
+        findings.add(CONTROL_PLANE, ProblemCode::BackupFailing, "stored", message);
     }
     if !settings.is_on_hold && settings.age(Timestamp::now()) > settings.age_max() {
         let state = match status.good_until {

@@ -35,6 +35,8 @@ struct Record {
     code: Option<ProblemCode>,
     /// Failures are a problem once they have lasted this long.
     tolerance: Duration,
+    /// A round is a problem once it has taken this long.
+    round_max: Duration,
     began_at: Instant,
     is_running: bool,
     /// The last error, and since when all rounds have failed.
@@ -61,6 +63,7 @@ impl Jobs {
             code: None,
             began_at: Instant::now(),
             tolerance: FAILURES_MAX,
+            round_max: ROUND_MAX,
             is_running: true,
             failure: None,
         };
@@ -84,7 +87,7 @@ impl Jobs {
     pub fn problems(&self) -> Vec<Problem> {
         let check = |(name, record): (&String, &Record)| {
             let message = match &record.failure {
-                _ if record.is_running && record.began_at.elapsed() > ROUND_MAX => format!(
+                _ if record.is_running && record.began_at.elapsed() > record.round_max => format!(
                     "an attempt to {name} has taken {} s so far",
                     record.began_at.elapsed().as_secs()
                 )
@@ -114,6 +117,13 @@ impl Job<'_> {
     #[must_use]
     pub fn tolerating(self, time: Duration) -> Self {
         self.change(|record| record.tolerance = time);
+        self
+    }
+
+    /// Allows rounds of any length, for work that shows its own progress.
+    #[must_use]
+    pub fn with_long_rounds(self) -> Self {
+        self.change(|record| record.round_max = Duration::MAX);
         self
     }
 

@@ -38,7 +38,7 @@ fn seconds_of_import(bench: &Bench, source: &Source, cluster: &Cluster, project:
 }
 
 /// The highest `figure` while `work` is done.
-fn peak_during(figure: impl Fn() -> f64 + Sync, work: impl FnOnce()) -> f64 {
+pub fn peak_during(figure: impl Fn() -> f64 + Sync, work: impl FnOnce()) -> f64 {
     let is_done = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let sampling = scope.spawn(|| {

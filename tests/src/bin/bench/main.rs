@@ -6,6 +6,7 @@
 //! parts examine one role in more detail, and run only if they are named.
 
 mod api;
+mod backups;
 mod console;
 mod cpu;
 mod far;
@@ -129,6 +130,8 @@ enum Part {
     ImportLatency,
     /// An import with `--dump` beside a parallel `pg_dump` and `pg_restore`.
     ImportDump,
+    /// Backups and their restore between far stores, beside a plain copy.
+    Backups,
     /// How costs grow in a test suite that restores its database before each test.
     Restores,
 }
@@ -203,6 +206,7 @@ fn run(part: Part, bench: &Bench, servers: &mut Option<Servers>, is_tiny: bool) 
         Part::ImportMemory => imports::memory(is_tiny),
         Part::ImportLatency => imports::into_slow_store(bench, is_tiny),
         Part::ImportDump => imports::dump(bench, is_tiny),
+        Part::Backups => backups::run(bench, is_tiny),
         Part::Far => far::reads(bench, is_tiny),
         Part::Failover => far::failover(bench, is_tiny),
         Part::Peers => far::peers(bench, is_tiny),

@@ -78,7 +78,8 @@ fn idle_clients(bench: &Bench, cluster: &Cluster, pid: u32) {
 pub fn resident_kib(pid: u32) -> f64 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("a process");
     let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:"));
-    line.and_then(|line| line.split_whitespace().next()?.parse().ok()).expect("a figure")
+    // A process that has ended has no such line.
+    line.map_or(0.0, |line| line.trim_end_matches("kB").trim().parse().expect("a figure"))
 }
 
 /// As libpq does with `sslnegotiation=direct`.

@@ -11,6 +11,8 @@ use serde_json::Value;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
+use crate::recovery::Recovery;
+
 /// The branches that are written for the whole run.
 const BRANCHES: [&str; 2] = ["main", "lasting"];
 const INSERT: &str = "INSERT INTO beat DEFAULT VALUES RETURNING id";
@@ -23,6 +25,7 @@ pub struct Backups {
     dir: tempfile::TempDir,
     beats: [Beats; 2],
     writers: JoinSet<()>,
+    recoveries: [Recovery; 2],
 }
 
 async fn write(url: String, beats: Beats) {
@@ -42,12 +45,15 @@ fn time(value: &Value) -> Timestamp {
 impl Backups {
     pub fn start(cluster: &Cluster) -> Backups {
         let dir = tempfile::tempdir().expect("a directory");
-        let mut backups = Backups { dir, beats: Default::default(), writers: JoinSet::new() };
         cluster.sql("main", "CREATE TABLE beat (id serial PRIMARY KEY)");
+        cluster.sql("main", "CREATE TABLE early AS SELECT generate_series(1, 100000)");
         cluster.varve(&["history", "30s"]);
         cluster.varve(&["branch", "create", BRANCHES[1]]);
+        let recoveries = BRANCHES.map(|branch| Recovery::start(cluster, branch));
+        let mut backups =
+            Backups { dir, beats: Default::default(), writers: JoinSet::new(), recoveries };
         let [store, key] = backups.paths();
-        cluster.varve(&["backup", "set", &store, "--every", "30s", "--key-file", &key]);
+        cluster.varve(&["backup", "set", &store, "--every", "1m", "--key-file", &key]);
         for (branch, beats) in BRANCHES.into_iter().zip(&backups.beats) {
             backups.writers.spawn(write(cluster.url(branch), beats.clone()));
         }
@@ -74,8 +80,12 @@ impl Backups {
 
     /// Ends the cluster, and fails unless each backup has what it states.
     pub async fn check(mut self, cluster: &Cluster) {
-        cluster.varve(&["backup", "now"]);
         self.writers.shutdown().await;
+        // The last backup's end must stay readable while its pages are compared.
+        cluster.varve(&["history", "1d"]);
+        BRANCHES.iter().for_each(|branch| _ = cluster.varve(&["endpoint", "stop", branch]));
+        cluster.varve(&["backup", "now"]);
+        let ends = self.recoveries.each_ref().map(|recovery| recovery.finish(cluster));
         let all = cluster.json(&["backup", "list"]);
         let all = all.as_array().expect("a list");
         cluster.varve(&["down"]);
@@ -97,8 +107,13 @@ impl Backups {
                     assert!(!is_missing, "{branch} lacks row {id} of {acknowledged} in {backup}");
                 }
             }
-            // This reads all pages of each branch.
+            for branch in copy.json(&["branch", "list"]).as_array().expect("a list") {
+                copy.sql(branch["name"].as_str().expect("a name"), "SELECT count(*) FROM beat");
+            }
             if Some(backup) == all.last() {
+                for (recovery, end) in self.recoveries.iter().zip(ends) {
+                    tokio::task::block_in_place(|| recovery.compare(&copy, end));
+                }
                 copy.varve(&["backup", "verify", &store, "--key-file", &key, "--all-branches"]);
             }
             let dir = copy.dir.clone();

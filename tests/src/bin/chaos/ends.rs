@@ -37,7 +37,9 @@ pub async fn end_postgres(
         End::Backend => kill_backend(cluster),
         End::OldDisk => restore_disk(cluster, ledger, random).await,
         End::Power => {
+            let disk = crate::recovery::DISK.lock();
             cluster.lose_power();
+            drop(disk);
             cluster.varve(&["up"]);
         }
     }

@@ -7,6 +7,7 @@ mod backups;
 mod ends;
 mod faults;
 mod network;
+mod recovery;
 
 use std::time::{Duration, Instant};
 

@@ -4,7 +4,7 @@ use harness::{Cluster, compare_with_files};
 
 use crate::events::crash;
 use crate::run::Run;
-use crate::standby::Standby;
+use harness::Standby;
 
 /// Stops all endpoints and standbys, and fails at the first page that differs.
 pub fn all_branches(run: &Run) {

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use harness::{Cluster, Disk, postgres_tool};
 
 use crate::compare;
-use crate::standby::Standby;
+use harness::Standby;
 
 /// The node's disk. The object store is elsewhere.
 const DISK_BYTES: u64 = 2 << 30;

@@ -12,7 +12,6 @@ mod large_table;
 mod load;
 mod run;
 mod space;
-mod standby;
 mod terabyte;
 
 use std::time::{Duration, Instant};

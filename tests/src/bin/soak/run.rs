@@ -10,8 +10,8 @@ use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use types::Lsn;
 
-use crate::standby::Standby;
 use crate::terabyte;
+use harness::Standby;
 
 /// The disk for everything of the cluster: object store, safekeepers, pageserver, computes and
 /// logs.

@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 use harness::disk_bytes;
 
 use crate::run::{DISK_BYTES, Run};
-use crate::standby::Replayed;
+use harness::Replayed;
 
 /// The most that may be stored for each byte that is needed.
 const RATIO_MAX: f64 = 1.6;

@@ -6,9 +6,11 @@
 
 use std::path::PathBuf;
 
-use harness::{Cluster, as_postgres, eventually, free_port, postgres_tool, postgres_user};
 use types::Lsn;
 
+use crate::{Cluster, as_postgres, eventually, free_port, postgres_tool, postgres_user};
+
+/// The running Postgres. It ends when this is dropped.
 pub struct Standby {
     dir: tempfile::TempDir,
     timeline_id: String,
@@ -28,7 +30,30 @@ pub struct Replayed {
 }
 
 impl Standby {
+    /// Starts one that streams from the safekeepers.
     pub fn start(cluster: &Cluster, branch: &str) -> Standby {
+        let standby = Standby::copy(cluster, branch);
+        standby.stream_from(cluster);
+        standby.run()
+    }
+
+    /// Starts one that takes the segments which the caller puts into its [`Standby::wal_dir`].
+    pub fn start_on_files(cluster: &Cluster, branch: &str) -> Standby {
+        let standby = Standby::copy(cluster, branch);
+        let wal = standby.wal_dir();
+        std::fs::create_dir(&wal).expect("a directory");
+        standby.write_settings(&format!("restore_command = 'cp {}/%f %p'", wal.display()));
+        standby.run()
+    }
+
+    fn run(self) -> Standby {
+        // Without the first segment, it does not accept connections.
+        let wait = if self.wal_dir().exists() { "--no-wait" } else { "--wait" };
+        self.pg_ctl(&["-l", &self.dir.path().join("log").to_string_lossy(), wait, "start"]);
+        self
+    }
+
+    fn copy(cluster: &Cluster, branch: &str) -> Standby {
         let dir = tempfile::Builder::new().prefix("varve-standby-").tempdir().expect("a directory");
         std::os::unix::fs::chown(dir.path(), postgres_user(), None).expect("Postgres's directory");
 
@@ -54,11 +79,15 @@ impl Standby {
         );
 
         std::fs::write(data.join("standby.signal"), "").expect("a signal file");
-        standby.write_settings(cluster);
-        standby.pg_ctl(&["-l", &standby.dir.path().join("log").to_string_lossy(), "start"]);
         standby
     }
 
+    /// See [`Standby::start_on_files`].
+    pub fn wal_dir(&self) -> PathBuf {
+        self.dir.path().join("wal")
+    }
+
+    /// Its data directory.
     pub fn data_dir(&self) -> PathBuf {
         self.dir.path().join("data")
     }
@@ -70,18 +99,25 @@ impl Standby {
         );
     }
 
-    fn write_settings(&self, cluster: &Cluster) {
+    fn stream_from(&self, cluster: &Cluster) {
         let safekeepers = [1, 2, 3].map(|number| cluster.process(&format!("safekeeper-{number}")));
         let addresses = safekeepers
             .each_ref()
             .map(|process| process["listen_pg"].as_str().expect("an address"))
             .join(",");
         let token = cluster.varve(&["token"]);
-        let Standby { timeline_id, port, .. } = self;
-
-        let settings = format!(
+        self.write_settings(&format!(
             "primary_conninfo = \
-             'postgresql://standby:{token}@{addresses}/?options=timeline_id%3D{timeline_id}'
+             'postgresql://standby:{token}@{addresses}/?options=timeline_id%3D{}'",
+            self.timeline_id
+        ));
+    }
+
+    /// `source` is the line that says where WAL comes from.
+    fn write_settings(&self, source: &str) {
+        let port = self.port;
+        let settings = format!(
+            "{source}
              port = {port}
              listen_addresses = '127.0.0.1'
              unix_socket_directories = ''
@@ -92,11 +128,13 @@ impl Standby {
         std::fs::write(self.data_dir().join("postgresql.conf"), settings).expect("settings");
     }
 
+    /// Gives one that streams a new token.
     pub fn renew_token(&self, cluster: &Cluster) {
-        self.write_settings(cluster);
+        self.stream_from(cluster);
         self.pg_ctl(&["reload"]);
     }
 
+    /// What it has now.
     pub fn replayed(&self) -> Replayed {
         let sql = "SELECT pg_last_wal_replay_lsn(), pg_database_size('postgres'), \
                    pg_database_size('template0') + pg_database_size('template1') + \
