@@ -143,7 +143,9 @@ impl Backup {
     pub fn entry(&self, name: &str) -> Result<&ProjectEntry, BackupError> {
         self.projects().iter().find(|entry| entry.name == name).ok_or_else(|| {
             BackupError::Refused(format!(
-                "the backup of {:.0} has no project '{name}': choose an earlier one with --at",
+                "the backup of {:.0} has no project '{name}': check that name, or choose an \
+                 earlier \
+                 backup with --at",
                 self.name.ended_at
             ))
         })

@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 use anyhow::{bail, ensure};
 use backup::Access;
 use clap::{Args, Subcommand};
-use control::backups::{BackUpNow, BackupEntry, BackupStatus, Resume, Resumed, SetBackups};
+use control::backups::hold::{Resume, Resumed};
+use control::backups::{BackUpNow, BackupEntry, BackupStatus, SetBackups};
 use indicatif::BinaryBytes;
 use node::processes::api_client::CallError;
 
@@ -54,7 +55,8 @@ pub enum Backup {
     List(Place),
     /// Restore a backup as a temporary cluster on this machine, and run amcheck there.
     ///
-    /// The exit code is 1 if something is damaged. With --project, only that is checked.
+    /// The exit code is 1 if something is damaged. With --project, only that is checked, and
+    /// the objects of the first project.
     Verify {
         #[command(flatten)]
         place: Place,
@@ -66,7 +68,7 @@ pub enum Backup {
     /// That is backups and their pruning, refreshes, following, expiry, scheduled snapshots,
     /// subscriptions and pg_cron. With --project, only that project's.
     Resume {
-        /// Even if the original has made a backup since the restore, and so seems to run.
+        /// Even if the original seems to run, or if subscriptions may miss changes.
         #[arg(long)]
         force: bool,
     },
@@ -202,6 +204,12 @@ fn settings_in_words(status: &BackupStatus) -> String {
 pub fn in_words(status: &BackupStatus) -> String {
     let state = match status.good_until {
         _ if status.on_hold => "They are on hold".into(),
+        Some(time) if !status.failures.is_empty() => {
+            format!(
+                "The last one is not whole, and the newest commits in one are of {}",
+                moment::in_words(time)
+            )
+        }
         Some(time) => format!(
             "The last good one has all commits up to {}, {} ago",
             moment::in_words(time),
@@ -306,7 +314,7 @@ fn resume(force: bool, options: &Options) -> anyhow::Result<()> {
     let mut names = Vec::from_iter(resumed.projects.iter().map(|name| format!("'{name}'")));
     names.extend(resumed.backups.then(|| "the backups".into()));
     if names.is_empty() {
-        print("Nothing was turned on. A copy of a project that is still here needs --project.")
+        print("Nothing was turned on. 'varve status' names what is on hold, if anything is.")
     } else {
         print(format_args!("No longer on hold: {}.", names.join(", ")))
     }

@@ -106,7 +106,10 @@ impl Verify {
             return Ok(ExitCode::SUCCESS);
         }
         warn(
-            "later backups need the same objects, until 'varve backup now --full' copies all again",
+            "any other advice above was for the temporary cluster. Later backups need the same \
+             objects, until 'varve backup now --full' copies all again. Damage in the cluster's \
+             own \
+             store needs 'varve scrub'",
         );
         Ok(ExitCode::FAILURE)
     }
@@ -130,9 +133,10 @@ impl Verify {
             let checking =
                 temporary::with_branch(&session, &name, None, |view, _| amcheck(&copy.dir, view));
             ensure!(interrupt::signal().is_none(), "the check was interrupted");
+            let has_run = checking.is_ok();
             let findings = checking.unwrap_or_else(|error| vec![format!("{error:#}")]);
             report.findings.extend(findings.iter().map(|finding| format!("'{name}': {finding}")));
-            report.checked.push(name);
+            report.checked.extend(has_run.then_some(name));
         }
         Ok(report)
     }

@@ -267,6 +267,9 @@ pub fn list(session: &Session, options: &Options) -> anyhow::Result<()> {
             Some(node) if endpoint.state == EndpointState::Running => format!("running on {node}"),
             Some(node) if endpoint.node_is_down => format!("on {node}, which does not answer"),
             Some(node) => format!("starting on {node}"),
+            None if endpoint.state == EndpointState::Stopped && endpoint.should_run => {
+                "down ('varve status' says why)".into()
+            }
             None => word(endpoint.state),
         };
         if let Some(script) = endpoint.script {

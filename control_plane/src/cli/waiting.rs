@@ -59,7 +59,7 @@ async fn keep_reporting(api: &ApiClient, report: impl Fn(&str)) -> Infallible {
                 awaited.ends_with("/import") && problem.code == ProblemCode::SourceTrouble.as_str();
             let is_notice = NOTICES.iter().any(|code| problem.code == code.as_str());
             let is_elsewhere = project.is_some_and(|project| !concerns(&project))
-                || is_of_other_branch(awaited, &process);
+                || [&process, &problem.subject].iter().any(|id| is_of_other_branch(awaited, id));
             if is_told || is_notice || is_elsewhere {
                 continue;
             }

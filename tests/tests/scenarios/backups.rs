@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use harness::source::Source;
 use harness::{
     Cluster, Distance, FarStore, Hosts, OUTSIDE, eventually, in_own_network, metric, query,
 };
@@ -93,6 +94,9 @@ fn a_cluster_comes_back_beside_its_original_with_its_passwords_and_its_past() {
     assert!(copy.refused(&["backup", "now"]).1.contains("may still make"));
     assert_eq!(sizes(&store), before, "a restore only reads");
 
+    copy.sql("dev", "ALTER SUBSCRIPTION s ENABLE");
+    assert!(copy.refused(&["backup", "resume"]).1.contains("since the backup: s on 'dev'"));
+    copy.sql("dev", "ALTER SUBSCRIPTION s DISABLE");
     back_up(&cluster, &["main"]);
     assert!(copy.refused(&["backup", "resume"]).1.contains("the original seems to run"));
     cluster.varve(&["down"]);
@@ -165,6 +169,7 @@ fn one_project_comes_back_and_a_backup_is_verified_and_mends_the_first_store() {
     for branch in ["main", "old:main", "old:dev", "first:main", "shop:main"] {
         cluster.varve(&["endpoint", "stop", branch]);
     }
+    assert!(cluster.refused(&["backup", "now"]).1.contains("--full"));
     cluster.varve(&["backup", "now", "--full"]);
     assert!(!cluster.problems().contains("is missing"));
 
@@ -173,7 +178,30 @@ fn one_project_comes_back_and_a_backup_is_verified_and_mends_the_first_store() {
     assert!(cluster.refused(&["backup", "now"]).1.contains("has lost the backups"));
     eventually("it is named", || cluster.problems().contains("has lost the backups"));
     insert(&cluster, "main", 8);
+    assert!(cluster.refused(&["backup", "list"]).1.contains("has lost the backups"));
+    cluster.varve(&["endpoint", "stop"]);
     cluster.varve(&["backup", "off"]);
+    cluster.varve(&["backup", "set", &beside(&cluster, "new"), "--every", "1h"]);
+    cluster.varve(&["backup", "now"]);
+    eventually("nothing is wrong", || cluster.problems() == "[]");
+}
+
+#[test]
+fn a_followed_project_from_a_backup_calls_its_source_only_after_its_hold() {
+    let source = Source::new("");
+    let cluster = source.follow();
+    for branch in ["main", "prod:main"] {
+        cluster.varve(&["endpoint", "stop", branch]);
+    }
+    cluster.varve(&["backup", "set", &beside(&cluster, "backups")]);
+    back_up(&cluster, &["prod:main"]);
+    cluster.varve(&["project", "restore", "prod", "--from-backup", "--name", "old"]);
+    for command in
+        [&["endpoint", "start"][..], &["refresh"], &["import", &source.url(), "--follow"]]
+    {
+        let (_, message) = cluster.refused(&[command, &["--project", "old"]].concat());
+        assert!(message.contains("varve backup resume"), "{command:?}: {message}");
+    }
     eventually("nothing is wrong", || cluster.problems() == "[]");
 }
 

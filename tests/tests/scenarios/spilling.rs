@@ -160,6 +160,7 @@ fn starts_that_compete_for_the_last_room_lose_no_unlogged_table() {
         cluster.await_problem("the start waits until");
         std::thread::sleep(Duration::from_secs(2));
         assert!(!disk().is_too_full_for_postgres());
+        assert!(cluster.refused(&["endpoint", "restart"]).1.contains("would take its room"));
         std::fs::remove_file(&ballast).expect("a file");
     });
     assert_eq!(names.map(|name| cluster.sql(name, "TABLE u")), ["7"; 4]);

@@ -7,10 +7,9 @@ use wire::http::{Admin, ErrorBody, Json, Path};
 
 use super::permissions::Rights;
 use super::{Answer, Shared, to_the_end};
+use crate::backups::hold::{self, Resume, Resumed};
 use crate::backups::project::{self, Plan, RestoreProject};
-use crate::backups::{
-    self, BackUpNow, BackupEntry, BackupStatus, Damage, Resume, Resumed, SetBackups, repair,
-};
+use crate::backups::{self, BackUpNow, BackupEntry, BackupStatus, Damage, SetBackups, repair};
 
 /// Where backups go, and how they stand.
 #[utoipa::path(
@@ -71,7 +70,7 @@ pub async fn request_backup(
     responses((status = 200, body = Resumed))
 )]
 pub async fn resume(_: Admin, State(state): Shared, Json(resume): Json<Resume>) -> Answer<Resumed> {
-    to_the_end(async move { backups::resume(&state, resume).await }).await.map(Json)
+    to_the_end(async move { hold::resume(&state, resume).await }).await.map(Json)
 }
 
 /// All backups, the oldest first.

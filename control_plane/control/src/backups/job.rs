@@ -5,6 +5,7 @@
 //! made at once, and has next to nothing to copy.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -20,6 +21,7 @@ use jiff::Timestamp;
 use node::directory::password::PasswordKey;
 use node::public::authority;
 use node::shared::state::{BackupAttempt, SharedState};
+use planner::observed::view::View;
 use tokio::time::sleep;
 use types::{Lsn, TimelineId};
 use wire::http::ApiError;
@@ -67,13 +69,25 @@ fn settings_of(state: &SharedState) -> Option<Backups> {
 /// Never returns.
 pub async fn run(state: &SharedState) {
     loop {
-        state.node.until(|view| view.catalog.as_ref()?.backups.is_some().then_some(())).await;
-        let job = state.jobs.add("make a backup", POLL_INTERVAL);
-        let mut job = job.failing_as(ProblemCode::BackupFailing).with_long_rounds();
-        while let Some(settings) = settings_of(state) {
-            job.round(back_up_if_due(state, &settings)).await;
+        let series = state.node.until(series_in).await;
+        tokio::select! {
+            never = keep_backing_up(state) => match never {},
+            () = state.node.until(|view| (series_in(view) != Some(series)).then_some(())) => {}
         }
         forget(state);
+    }
+}
+
+/// Another store, a full backup and an end of the backups each end a series.
+fn series_in(view: &View) -> Option<u64> {
+    Some(view.catalog.as_ref()?.backups.as_ref()?.series)
+}
+
+async fn keep_backing_up(state: &SharedState) -> Infallible {
+    let job = state.jobs.add("make a backup", POLL_INTERVAL);
+    let mut job = job.failing_as(ProblemCode::BackupFailing).with_long_rounds();
+    loop {
+        job.round(back_up_if_due(state)).await;
     }
 }
 
@@ -83,10 +97,10 @@ pub fn forget(state: &SharedState) {
     state.problems.clear(ProblemCode::BackupNotPruned, "");
 }
 
-async fn back_up_if_due(state: &SharedState, settings: &Backups) -> Result<(), BackupError> {
-    if !settings.is_due(Timestamp::now()) {
+async fn back_up_if_due(state: &SharedState) -> Result<(), BackupError> {
+    let Some(settings) = &settings_of(state).filter(|own| own.is_due(Timestamp::now())) else {
         return Ok(());
-    }
+    };
 
     let progress = Progress::default();
     let outcome = tokio::select! {
@@ -136,8 +150,12 @@ async fn back_up(
     };
     // Another node may have changed it a moment ago.
     state.catalog.refresh().await.map_err(anyhow::Error::from)?;
-    let Made { name, mut failures } =
-        Box::pin(backup::make(&repository, request, progress)).await?;
+    let made = Box::pin(backup::make(&repository, request, progress)).await;
+    if let Err(BackupError::Store(_)) = made {
+        // The store may be full of backups that have expired.
+        prune(state, settings, &repository).await;
+    }
+    let Made { name, mut failures } = made?;
     tracing::info!(bytes = name.copied_bytes, "a backup has all commits up to {}", name.moment);
     failures.truncate(FAILURES_MAX);
 
@@ -146,6 +164,10 @@ async fn back_up(
         if let Some(now) = catalog.backups.as_mut().filter(|now| now.series == settings.series) {
             let good_until = (name.missing == 0).then_some(name.moment).or(now.good_until());
             let failures = failures.clone();
+            // This is the first backup of its series, and has none of the damaged objects.
+            if now.last.as_ref().is_none_or(|last| last.began_at < now.since) {
+                now.damage = None;
+            }
             now.last =
                 Some(LastBackup { began_at, good_until, requests: settings.requests, failures });
         }

@@ -1,24 +1,22 @@
-//! Backups as the cluster sees them: where they go, how they stand, and the hold on what was
-//! restored. The crate `backup` makes and reads them.
+//! Backups as the cluster sees them: where they go, and how they stand. The crate `backup` makes
+//! and reads them.
 //!
 //! # Crash story
 //! The second store is claimed first, and one put of the catalog then names it. A claim that a
 //! crash leaves is the one that the same command makes again.
 
+pub mod hold;
 pub(crate) mod job;
 pub mod project;
 pub mod repair;
 
 use std::path::PathBuf;
-use std::time::Duration;
 
 use backup::{Access, BackupError, Key, RecordName, Repository};
 use bucket::Credentials;
 use catalog::Catalog;
 use catalog::backup::{Backups, FORMAT_WITH_BACKUPS};
 use catalog::feature_level::FeatureLevel;
-use catalog::roles::EndpointKind;
-use futures::{StreamExt as _, stream};
 use jiff::Timestamp;
 use node::directory::cluster::object_store_url;
 use node::directory::password::{NO_KEY, PasswordKey};
@@ -26,19 +24,13 @@ use node::directory::private_files::make_private_dir;
 use node::shared::blocking;
 use node::shared::state::SharedState;
 use serde::{Deserialize, Serialize};
-use tokio::time::timeout;
 use types::TenantId;
 use wire::http::{ApiError, ErrorCode};
 
 use crate::branches::retention_settings::check_seconds;
-use crate::endpoints::Paused;
 
 const EVERY_SECONDS_DEFAULT: u64 = 300;
 const KEEP_SECONDS_DEFAULT: u64 = 30 * 24 * 3600;
-/// Endpoints that are restarted at the same time.
-const RESTARTS_MAX: usize = 8;
-/// Longest that the end of a hold waits for the store of the backups.
-const LOOK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Where backups are to go. What is absent stays as it is, except the credentials of another
 /// store.
@@ -72,17 +64,6 @@ pub struct BackUpNow {
     pub full: bool,
 }
 
-/// What is to be turned on after a restore.
-#[derive(Clone, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
-#[serde(default, deny_unknown_fields)]
-pub struct Resume {
-    /// Only this project. If absent: the backups, and all projects whose original is not in this
-    /// cluster.
-    pub project: Option<String>,
-    /// Even if the original has made a backup since the restore, and so seems to run.
-    pub force: bool,
-}
-
 /// What a check of a backup has found.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -91,17 +72,6 @@ pub struct Damage {
     pub series: u64,
     /// The first object that is missing or damaged, for people. Absent if all are intact.
     pub finding: Option<String>,
-}
-
-/// What was turned on.
-#[derive(Clone, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
-pub struct Resumed {
-    /// The projects that were on hold.
-    pub projects: Vec<String>,
-    /// Whether the backups were.
-    pub backups: bool,
-    /// Why some endpoints were not restarted.
-    pub warnings: Vec<String>,
 }
 
 /// How the backups stand.
@@ -228,6 +198,9 @@ pub fn describe(state: &SharedState, catalog: &Catalog) -> Option<BackupStatus> 
     let attempt = state.backup_attempt.lock().clone();
     let mut answered = settings.last.as_ref().map_or(0, |last| last.requests);
     let mut failures = settings.last.as_ref().map(|last| last.failures.clone()).unwrap_or_default();
+    failures.extend(settings.damage.iter().map(|damage| {
+        format!("{damage}. Run 'varve backup now --full', which copies everything again")
+    }));
     if let Some((request, why)) = attempt.failure {
         answered = answered.max(request);
         failures = vec![why];
@@ -254,8 +227,10 @@ pub async fn get(state: &SharedState) -> Result<BackupStatus, ApiError> {
 
 /// All backups, the oldest first.
 pub async fn list(state: &SharedState) -> Result<Vec<BackupEntry>, ApiError> {
-    let repository = open(state, settings_in(&*state.catalog.get().await?)?).await;
-    let names = repository.map_err(failed)?.records(usize::MAX).await.map_err(failed)?;
+    let catalog = state.catalog.get().await?;
+    let repository = open(state, settings_in(&catalog)?).await.map_err(failed)?;
+    repository.check_owner(catalog.tenant_id).await.map_err(failed)?;
+    let names = repository.records(usize::MAX).await.map_err(failed)?;
     Ok(names.into_iter().rev().map(Into::into).collect())
 }
 
@@ -383,7 +358,7 @@ pub async fn request(state: &SharedState, now: BackUpNow) -> Result<BackupStatus
         }
         settings.requests += 1;
         if now.full {
-            settings.begin_series(rand::random(), Timestamp::now());
+            (settings.series, settings.since) = (rand::random(), Timestamp::now());
         }
         Ok(())
     };
@@ -400,71 +375,6 @@ pub async fn note_damage(state: &SharedState, damage: Damage) -> Result<(), ApiE
         Ok(())
     };
     state.catalog.update(note).await
-}
-
-/// Fails if the original of this restored cluster has lately made a backup. A store that cannot be
-/// read tells nothing, and must not keep a restored cluster from its work.
-async fn check_original_is_gone(state: &SharedState) -> Result<(), ApiError> {
-    let catalog = state.catalog.get().await?;
-    let Some(settings) = catalog.backups.as_ref().filter(|own| own.is_on_hold) else {
-        return Ok(());
-    };
-    let newest = timeout(LOOK_TIMEOUT, async { open(state, settings).await?.records(1).await });
-    let Ok(Ok(newest)) = newest.await else { return Ok(()) };
-    let Some(RecordName { ended_at, .. }) = newest.first() else { return Ok(()) };
-    let age = Timestamp::now().duration_since(*ended_at).unsigned_abs();
-    if *ended_at > settings.since && age < settings.age_max() {
-        let message = format!(
-            "the original seems to run: it has made a backup at {ended_at:.0}, which is after this \
-             restore. Once you have stopped it for good, repeat this with --force"
-        );
-        return Err(ApiError::conflict(ErrorCode::Conflict, message));
-    }
-    Ok(())
-}
-
-/// Ends the hold on what was restored. An endpoint that a crash keeps from its restart holds back
-/// its subscriptions and jobs until its next start.
-pub async fn resume(state: &SharedState, wanted: Resume) -> Result<Resumed, ApiError> {
-    let Resume { project, force } = wanted;
-    if !force {
-        check_original_is_gone(state).await?;
-    }
-    let end = |catalog: &mut Catalog| {
-        project.iter().try_for_each(|name| catalog.check_project(name))?;
-        let is_meant = |name: &&str| match &project {
-            Some(only) => only == name,
-            None => catalog.original_of(name).is_none(),
-        };
-        let projects =
-            Vec::from_iter(catalog.projects_on_hold().filter(is_meant).map(String::from));
-        projects.iter().for_each(|name| catalog.end_hold(name));
-
-        let held = catalog.backups.as_mut().filter(|own| own.is_on_hold && project.is_none());
-        let backups = held.is_some();
-        if let Some(settings) = held {
-            (settings.is_on_hold, settings.since) = (false, Timestamp::now());
-        }
-        Ok::<_, ApiError>(Resumed { projects, backups, warnings: vec![] })
-    };
-    let resumed = state.catalog.update(end).await?;
-
-    state.update_view().await;
-    let catalog = state.catalog.get().await?;
-    let branches = resumed.projects.iter().flat_map(|name| catalog.live_branches_of(name));
-    let awake = branches.filter(|branch| !branch.is_followed && job::is_awake(state, branch));
-    let restarts = Vec::from_iter(awake.map(|branch| restart(state, &branch.name)));
-    let warnings = stream::iter(restarts).buffered(RESTARTS_MAX).concat().await;
-    Ok(Resumed { warnings, ..resumed })
-}
-
-async fn restart(state: &SharedState, name: &str) -> Vec<String> {
-    let errors = match Paused::stop(state, name).await {
-        Ok(paused) => paused.start_as(state, name).await,
-        Err(error) => vec![error],
-    };
-    let id = EndpointKind::Primary.process_id(name);
-    errors.iter().map(|error| format!("{id} needs a restart: {error}")).collect()
 }
 
 #[cfg(test)]

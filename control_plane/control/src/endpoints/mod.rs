@@ -300,19 +300,24 @@ async fn start_on(
     placement::start(state, name, kind, why).await
 }
 
-/// Fails if the primary of the branch `name` is a follower that a restore has put on hold.
-fn check_may_follow(catalog: &Catalog, name: &str) -> Result<(), ApiError> {
+/// Fails if a restore has put `project` on hold, so that it must not call its source.
+pub fn check_may_call_source(catalog: &Catalog, project: &str) -> Result<(), ApiError> {
+    if catalog.system(project).hold.is_none() {
+        return Ok(());
+    }
+    let message = format!(
+        "'{project}' comes from a backup, and calls its source only after 'varve backup resume \
+         --project {project}'. Its replicas and branches can be used now"
+    );
+    Err(ApiError::conflict(ErrorCode::Conflict, message))
+}
+
+/// The same, if the primary of the branch `name` is a follower.
+pub(crate) fn check_may_follow(catalog: &Catalog, name: &str) -> Result<(), ApiError> {
     let branch = catalog.live_branch(name)?;
     let project = branch.project();
     let has_source = catalog.import_of(project).is_some_and(|import| import.source.is_some());
-    if branch.is_followed && has_source && catalog.system_of(branch).hold.is_some() {
-        let message = format!(
-            "'{project}' comes from a backup, and follows its source only after 'varve backup \
-             resume --project {project}'. Its replicas and branches can be used now"
-        );
-        return Err(ApiError::conflict(ErrorCode::Conflict, message));
-    }
-    Ok(())
+    if branch.is_followed && has_source { check_may_call_source(catalog, project) } else { Ok(()) }
 }
 
 /// Starts the primary of a branch that [lacks a checkpoint](Branch::lacks_checkpoint), and stops it
@@ -416,7 +421,8 @@ pub async fn restart(
     describe_named(state, branch, kind).await
 }
 
-/// Checks what a start needs: settings, Postgres, the object store, a quorum and the pageserver.
+/// Checks what a start needs: settings, Postgres, room on the disk, the object store, a quorum and
+/// the pageserver.
 async fn check_start(
     state: &SharedState,
     branch: &str,
@@ -425,11 +431,28 @@ async fn check_start(
     let catalog = state.catalog.get().await?;
     let timeline_id = catalog.live_branch(branch)?.timeline_id;
     computes::check_settings(state, &kind.process_id(branch)).map_err(internal)?;
+    check_room(state, &kind.process_id(branch))?;
 
     // Each start changes the catalog, so test that with an empty change.
     state.catalog.update(|catalog| Ok(catalog.live_branch(branch).map(drop)?)).await?;
     state.storage.commit_lsn(timeline_id, &catalog.quorum).await?;
     state.pageserver_of(timeline_id).await?.applied_wal(timeline_id).await.map(drop)
+}
+
+/// Fails if the endpoint `id` runs on this node, and other starts would take the room on the disk
+/// that its stop frees.
+fn check_room(state: &SharedState, id: &str) -> Result<(), ApiError> {
+    let view = state.node.view();
+    let mut others = view.own().endpoints.iter().filter(|(other, _)| *other != id);
+    let process = state.processes.find(id).filter(|process| process.running);
+    let disk = process.and_then(|own| wire::cache::disk_space(&own.record.local_dir).ok());
+    if disk.is_some_and(|disk| disk.is_short()) && others.any(|(_, own)| own.boot_id.is_none()) {
+        let message = "the disk is nearly full, and other endpoints that wait for their start \
+            would \
+                       take its room. Stop those, or free some space";
+        return Err(ApiError::unavailable(ErrorCode::DiskFull, message));
+    }
+    Ok(())
 }
 
 /// Stops a branch's computes for good, and deletes their files.

@@ -30,6 +30,8 @@ use super::sleep;
 
 /// Longer than a node waits for a start, or for a stop that makes no progress.
 const TIMEOUT: Duration = Duration::from_secs(75);
+/// A start that has waited this long is given up once the cluster is being stopped.
+const GOING_DOWN_DELAY: Duration = Duration::from_secs(10);
 /// The wait for a node that is at work on a stop. It is shorter than that of the `varve` command.
 const SLOW_STOP_TIMEOUT: Duration = Duration::from_secs(270);
 /// How long a start waits for the last nodes to open the endpoint's port.
@@ -346,7 +348,21 @@ async fn await_serving(
         }
         (report.is_down || report.failure != old_failure).then(|| Err(failed(failure)))
     };
-    if let Ok(outcome) = tokio::time::timeout_at(deadline, state.node.until(outcome)).await {
+    // `varve down` waits for the answer to this request.
+    let going_down = async {
+        tokio::time::sleep(GOING_DOWN_DELAY).await;
+        while !state.processes.is_stopped(catalog::roles::CONTROL_PLANE) {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        Err(failed(format!("the cluster is being stopped, and '{name}' has not started yet")))
+    };
+    let ending = async {
+        tokio::select! {
+            outcome = state.node.until(outcome) => outcome,
+            outcome = going_down => outcome,
+        }
+    };
+    if let Ok(outcome) = tokio::time::timeout_at(deadline, ending).await {
         outcome?;
         return await_ports(state).await;
     }

@@ -39,7 +39,7 @@ fn summarize(
     let (import, main) = find(catalog, project)?;
     let source = import.source.as_ref();
     let progress = match source {
-        Some(_) => of_follower(import, main, report),
+        Some(_) => of_follower(catalog, import, main, report),
         None if import.consistent.is_none() => of_worker(catalog, project, report),
         None => None,
     };
@@ -66,6 +66,7 @@ fn summarize(
 }
 
 fn of_follower(
+    catalog: &Catalog,
     import: &Import,
     main: &Branch,
     report: Option<(Progress, Duration)>,
@@ -84,7 +85,7 @@ fn of_follower(
             ..progress
         },
     });
-    match why_not_run(import, main) {
+    match why_not_run(catalog, import, main) {
         Some(reason) => Some(Progress { trouble: Some(reason), ..progress.unwrap_or_default() }),
         None => {
             if main.is_followed {
@@ -123,12 +124,15 @@ pub fn under_way(state: &SharedState, catalog: &Catalog, project: Option<&str>) 
 }
 
 /// Why no follower is even tried for a `main` that needs one.
-pub(crate) fn why_not_run(import: &Import, main: &Branch) -> Option<String> {
+pub(crate) fn why_not_run(catalog: &Catalog, import: &Import, main: &Branch) -> Option<String> {
+    let project = main.project();
     (import.source.is_some() && !main.placement.should_run).then(|| {
-        format!(
-            "its follower is stopped: 'varve endpoint start --project {}' starts it",
-            main.project()
-        )
+        match catalog.system(project).hold {
+            Some(_) => format!("it is on hold until 'varve backup resume --project {project}'"),
+            None => format!(
+                "its follower is stopped: 'varve endpoint start --project {project}' starts it"
+            ),
+        }
     })
 }
 

@@ -60,6 +60,7 @@ pub async fn repeat(
         warnings.push(format!("'{name}' was begun without --follow, and will not follow"));
     }
 
+    crate::endpoints::check_may_call_source(&catalog, name)?;
     let source = with_options(old, import, server);
     let info = describe(state, &catalog, name)?;
     let is_sound = info.progress.as_ref().is_some_and(|progress| progress.trouble.is_none());

@@ -249,6 +249,7 @@ pub async fn begin(state: &SharedState, id: &str) -> Result<Copying, ApiError> {
     let (operation, request) = running(&catalog, id)?;
     let name = &operation.subject;
     check_seconds(request.every_seconds)?;
+    crate::endpoints::check_may_call_source(&catalog, name)?;
     let main = catalog.check_refreshable(name, request.keep_as.as_deref())?;
     let mut recipe = recipe_for(catalog.live_project(name)?, &operation, &request)?;
     request.add.apply(request.skip_unsupported, &mut recipe)?;

@@ -46,7 +46,10 @@ pub fn check_followers(
         {
             notices.add(&process, ProblemCode::SlotLeft, "", advice);
         }
-        if let Some(reason) = progress::why_not_run(import, main) {
+        // A hold is a finding of its own.
+        if let Some(reason) = progress::why_not_run(catalog, import, main)
+            && catalog.system_of(main).hold.is_none()
+        {
             let message = format!("the source is not followed, because {reason}");
             findings.add(&process, ProblemCode::SourceTrouble, "", message);
         }

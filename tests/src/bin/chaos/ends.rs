@@ -125,6 +125,7 @@ async fn restore_disk(cluster: &Cluster, ledger: &Ledger, random: &mut StdRng) {
     pause(random, 20.0).await;
     cluster.signal_all(other, libc::SIGCONT);
     cluster.varve(&["up"]);
+    run("rm", &["-r", &format!("{disk}.gone")]);
 
     // If the old disk lacks less than a minute, it may be the newest that the object store knows.
     // Then it stays a member, and elections make sure that nothing of that minute is lost.

@@ -1,0 +1,149 @@
+//! Ends the hold on what was restored from a backup.
+
+use std::time::Duration;
+
+use backup::RecordName;
+use catalog::branch::Branch;
+use catalog::roles::EndpointKind;
+use catalog::{Catalog, MAIN};
+use futures::{StreamExt as _, stream};
+use jiff::Timestamp;
+use node::shared::state::SharedState;
+use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
+use wire::http::{ApiError, ErrorCode};
+
+use super::{job, open};
+use crate::endpoints::Paused;
+use crate::postgres::tasks;
+
+/// Endpoints that are restarted at the same time.
+const RESTARTS_MAX: usize = 8;
+/// Longest that the end of a hold waits for the store of the backups.
+const LOOK_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// What is to be turned on after a restore.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct Resume {
+    /// Only this project. If absent: the backups, and all projects whose original is not in this
+    /// cluster.
+    pub project: Option<String>,
+    /// Even if the original seems to run, or if subscriptions may miss changes.
+    pub force: bool,
+}
+
+/// What was turned on.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct Resumed {
+    /// The projects that were on hold.
+    pub projects: Vec<String>,
+    /// Whether the backups were.
+    pub backups: bool,
+    /// Why some endpoints were not restarted.
+    pub warnings: Vec<String>,
+}
+
+/// Fails if the original of this restored cluster has lately made a backup. A store that cannot be
+/// read tells nothing, and must not keep a restored cluster from its work.
+async fn check_original_is_gone(state: &SharedState) -> Result<(), ApiError> {
+    let catalog = state.catalog.get().await?;
+    let Some(settings) = catalog.backups.as_ref().filter(|own| own.is_on_hold) else {
+        return Ok(());
+    };
+    let newest = timeout(LOOK_TIMEOUT, async { open(state, settings).await?.records(1).await });
+    let Ok(Ok(newest)) = newest.await else { return Ok(()) };
+    let Some(RecordName { ended_at, .. }) = newest.first() else { return Ok(()) };
+    let age = Timestamp::now().duration_since(*ended_at).unsigned_abs();
+    if *ended_at > settings.since && age < settings.age_max() {
+        let message = format!(
+            "the original seems to run: it has made a backup at {ended_at:.0}, which is after this \
+             restore. Once you have stopped it for good, repeat this with --force"
+        );
+        return Err(ApiError::conflict(ErrorCode::Conflict, message));
+    }
+    Ok(())
+}
+
+/// The projects whose hold a request ends, which may name `only` one.
+fn resumed_projects(catalog: &Catalog, only: Option<&str>) -> Vec<String> {
+    let is_meant =
+        |name: &&str| only.map_or(catalog.original_of(name).is_none(), |only| only == *name);
+    catalog.projects_on_hold().filter(is_meant).map(String::from).collect()
+}
+
+/// Fails if subscriptions would be turned on. They would go on where the original has left their
+/// slots, and never get what that has received since the backup. A branch with one does not sleep.
+async fn check_subscriptions(state: &SharedState, only: Option<&str>) -> Result<(), ApiError> {
+    let catalog = state.catalog.get().await?;
+    let projects = resumed_projects(&catalog, only);
+    let branches = projects.iter().flat_map(|name| catalog.live_branches_of(name));
+    let is_asked =
+        |own: &&Branch| job::is_awake(state, own) || (only.is_some() && own.short_name() == MAIN);
+    let query = "SELECT encode(namesend(subname), 'hex') FROM pg_subscription WHERE subenabled";
+    let mut found = Vec::new();
+    for branch in branches.filter(|own| !own.is_followed && !own.ephemeral).filter(is_asked) {
+        let rows = tasks::read(state, branch, None, &tasks::sql([query.into()])).await.map_err(
+            |error| {
+                let message = format!(
+                    "'{}' may have subscriptions, which --force passes over: {error}",
+                    branch.name
+                );
+                ApiError { message, ..error }
+            },
+        )?;
+        let names = rows.iter().flatten().flatten().map(|name| tasks::name_in(name));
+        found.extend(names.map(|name| format!("{name} on '{}'", branch.name)));
+    }
+    if found.is_empty() {
+        return Ok(());
+    }
+    let message = format!(
+        "these subscriptions would miss what the original has received since the backup: {}. \
+         Disable them, and later copy their tables anew. If nothing was published in that time, \
+         repeat this with --force",
+        found.join(", ")
+    );
+    Err(ApiError::conflict(ErrorCode::Conflict, message))
+}
+
+/// Ends the hold on what was restored. An endpoint that a crash keeps from its restart holds back
+/// its subscriptions and jobs until its next start.
+pub async fn resume(state: &SharedState, wanted: Resume) -> Result<Resumed, ApiError> {
+    let Resume { project, force } = wanted;
+    if !force {
+        check_original_is_gone(state).await?;
+        check_subscriptions(state, project.as_deref()).await?;
+    }
+    let end = |catalog: &mut Catalog| {
+        project.iter().try_for_each(|name| catalog.check_project(name))?;
+        let mut projects = resumed_projects(catalog, project.as_deref());
+        projects.iter().for_each(|name| catalog.end_hold(name));
+        projects.retain(|name| catalog.check_project(name).is_ok());
+
+        let held = catalog.backups.as_mut().filter(|own| own.is_on_hold && project.is_none());
+        let backups = held.is_some();
+        if let Some(settings) = held {
+            (settings.is_on_hold, settings.since) = (false, Timestamp::now());
+        }
+        Ok::<_, ApiError>(Resumed { projects, backups, warnings: vec![] })
+    };
+    let resumed = state.catalog.update(end).await?;
+
+    state.update_view().await;
+    let catalog = state.catalog.get().await?;
+    let branches = resumed.projects.iter().flat_map(|name| catalog.live_branches_of(name));
+    let awake = branches.filter(|branch| !branch.is_followed && job::is_awake(state, branch));
+    let restarts = Vec::from_iter(awake.map(|branch| restart(state, &branch.name)));
+    let warnings = stream::iter(restarts).buffered(RESTARTS_MAX).concat().await;
+    Ok(Resumed { warnings, ..resumed })
+}
+
+async fn restart(state: &SharedState, name: &str) -> Vec<String> {
+    let errors = match Paused::stop(state, name).await {
+        Ok(paused) => paused.start_as(state, name).await,
+        Err(error) => vec![error],
+    };
+    let id = EndpointKind::Primary.process_id(name);
+    errors.iter().map(|error| format!("{id} needs a restart: {error}")).collect()
+}
