@@ -95,6 +95,19 @@ enum Command {
     /// Make, list, delete and schedule snapshots: named moments that outlive the retention period.
     #[command(subcommand)]
     Snapshot(cli::snapshot::Snapshot),
+    /// List a branch's commits with their writes to each table, the oldest first.
+    ///
+    /// These are writes, and no rows: a row that was updated thrice counts thrice.
+    Commits(cli::changes::Commits),
+    /// Show the rows that a commit has changed, before and after it.
+    Show(cli::changes::Show),
+    /// Print the SQL that reverts a commit and keeps all later work, or run it.
+    ///
+    /// It changes nothing if later work has touched one of the rows, or if a foreign key would
+    /// change others. It brings back rows, and no schema.
+    Undo(cli::changes::Undo),
+    /// Find the commit at which the answer to a query has changed.
+    Bisect(cli::changes::Bisect),
     /// Start, stop and list the computes that serve branches, and let them sleep.
     #[command(subcommand)]
     Endpoint(cli::endpoint::Endpoint),
@@ -284,6 +297,10 @@ fn main() -> ExitCode {
         Command::Scrub(scrub) => return cli::exit_with(scrub.run(&options)),
         Command::Backup(backup) => return cli::exit_with(backup.run(&options)),
         Command::Snapshot(snapshot) => snapshot.run(&options),
+        Command::Commits(commits) => commits.run(&options),
+        Command::Show(show) => show.run(&options),
+        Command::Undo(undo) => undo.run(&options),
+        Command::Bisect(bisect) => bisect.run(&options),
         Command::Project(project) => project.run(&options),
         Command::Import(import) => import.run(&options),
         Command::Refresh(refresh) => refresh.run(&options),

@@ -147,7 +147,7 @@ fn hazard_ids(text: &str) -> BTreeSet<&str> {
             id.get(3..)?.find(|letter: char| !letter.is_ascii_digit()).unwrap_or(id.len() - 3);
         let letter =
             usize::from(id[3 + digits..].starts_with(|letter: char| letter.is_ascii_lowercase()));
-        let is_id = "PDNSVI".contains(id[2..].chars().next()?)
+        let is_id = "PDNSVIR".contains(id[2..].chars().next()?)
             && digits > 0
             && !text[..at].ends_with(|before: char| before.is_alphanumeric());
         is_id.then(|| &id[..3 + digits + letter])

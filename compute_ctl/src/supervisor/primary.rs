@@ -388,10 +388,11 @@ async fn seal_pages(
 /// Fetches the stored working set, and then stores this primary's, until the future is dropped.
 async fn follow_working_set(compute: &Compute, started: &Started, stored: &mut Option<WorkingSet>) {
     let Some(mount) = &compute.mount else { return pending().await };
-    let fetched = working_set::fetch(mount, &started.page_client).await;
+    // A view of the past lasts for one command, and mostly reads few pages (hazard H-R14).
     if compute.config.ephemeral {
         return mount.warm_on_request().await;
     }
+    let fetched = working_set::fetch(mount, &started.page_client).await;
     let storing = working_set::keep_storing(mount, &started.page_client, stored.insert(fetched));
     tokio::join!(storing, mount.warm_on_request());
 }

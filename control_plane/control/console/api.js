@@ -62,12 +62,13 @@ export const endpointPath = ({ project, branch }) =>
   url`/v1/projects/${project}/endpoints/${branch.name}`;
 
 /**
- * @param {string} method @param {string} path @param {object} [body]
- * @returns {Promise<any>} The answer's JSON.
+ * Returns an answer that is a success, before its body is read.
+ * @param {string} method @param {string} path @param {object} [body] @param {AbortSignal} [signal]
  */
-export async function call(method, path, body) {
+async function send(method, path, body, signal) {
   const response = await fetch(path, {
     method,
+    signal,
     body: body && JSON.stringify(body),
     headers: {
       Authorization: `Bearer ${sessionStorage.getItem(KEY)}`,
@@ -79,11 +80,41 @@ export async function call(method, path, body) {
   }).catch(() => {
     throw new ApiError(0, `${location.host} does not answer. 'varve status' there says why.`);
   });
-  const answer = await response.json().catch(() => null);
-  if (response.ok && answer !== null) return answer;
+  if (response.ok) return response;
 
+  const answer = await response.json().catch(() => null);
   if (response.status === 401) dispatchEvent(new Event("keyrefused"));
   throw new ApiError(response.status, answer?.message ?? `The answer was HTTP ${response.status}.`);
+}
+
+/**
+ * @param {string} method @param {string} path @param {object} [body]
+ * @returns {Promise<any>} The answer's JSON.
+ */
+export const call = async (method, path, body) => (await send(method, path, body)).json();
+
+/**
+ * Gives `take` each line of a streamed answer, until that returns `false`.
+ * @param {string} path @param {object | undefined} body Makes it a POST.
+ * @param {AbortSignal | undefined} signal @param {(event: any) => boolean | void} take
+ * @returns {Promise<boolean>} Whether all was taken.
+ */
+export async function follow(path, body, signal, take) {
+  const response = await send(body ? "POST" : "GET", path, body, signal);
+  const reader = response.body?.pipeThrough(new TextDecoderStream()).getReader();
+  let rest = "";
+  for (let piece; reader && !(piece = await reader.read()).done; ) {
+    const lines = (rest + piece.value).split("\n");
+    rest = lines.pop() ?? "";
+    for (const event of lines.map((line) => JSON.parse(line))) {
+      if (event.error) throw new ApiError(event.error.status, event.error.message);
+      if (event.end || take(event) === false) {
+        reader.cancel();
+        return "end" in event;
+      }
+    }
+  }
+  throw new ApiError(0, "the answer is cut short");
 }
 
 /** @param {string} path */

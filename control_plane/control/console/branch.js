@@ -2,6 +2,7 @@
 
 import { activityTab } from "./activity.js";
 import { ApiError, call, endpointPath, get, url } from "./api.js";
+import { commitsTab } from "./commits.js";
 import { chooseMoment, createBranch, deleteBranch, pageOf, reset, stopProtected } from "./dialogs.js";
 import { box, button, card, element, facts, fill, hint, live, notify } from "./elements.js";
 import { refresh, stateBadge } from "./elements.js";
@@ -19,6 +20,7 @@ const TABS = [
   ["tables", "Tables"],
   ["sql", "SQL"],
   ["activity", "Activity"],
+  ["commits", "Commits"],
   ["diff", "Schema diff"],
   ["roles", "Roles"],
   ["databases", "Databases"],
@@ -149,6 +151,7 @@ export async function branchPage(project, name, tab, query, signal) {
     sql: () => sqlTab(place, query.get("at"), signal),
     tables: () => tablesTab(place, signal),
     activity: () => activityTab(place, signal),
+    commits: () => commitsTab(place, query, signal),
     diff: () => diffTab(place, signal),
     roles: () => rolesTab(place, signal),
     databases: () => databasesTab(place, signal),

@@ -203,11 +203,14 @@ export function chooseMoment(place, time) {
   }
   const look = (/** @type {string} */ at) =>
     (location.hash = pageOf(place, "sql") + url`?at=${at}`);
+  const list = (/** @type {string} */ at) =>
+    (location.hash = pageOf(place, "commits") + url`?since=${at}`);
   open(
     `A moment of ${place.branch.name}`,
     [field("Local time", input), range],
     [
       offer("Restore…", (at) => restore(place, at)),
+      offer("Commits from then", list),
       offer("Look at it", look),
       offer("Branch…", (at) => createBranch(place, at), "primary"),
     ],

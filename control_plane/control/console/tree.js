@@ -1,14 +1,16 @@
 // The branches of a project, as a tree along time.
 
-import { get, url } from "./api.js";
+import { branchPath, get, url } from "./api.js";
 import { chooseMoment, createBranch, pageOf } from "./dialogs.js";
-import { box, button, choice, element, field, hint, live, redraw, stateBadge } from "./elements.js";
+import { box, button, choice, element, field, fill, hint, live, redraw } from "./elements.js";
+import { stateBadge } from "./elements.js";
 import { snapshotList } from "./snapshots.js";
 import { count, duration, lag, moment, size } from "./words.js";
 
 /** @typedef {import("./api.js").Branch} Branch */
 /** @typedef {{branch: Branch, depth: number}} Row */
 /** @typedef {{start: number, end: number}} Span */
+/** @typedef {{since: string, until: string, wal_bytes: number[]}} Writes */
 
 /** The axis moves on at this interval. */
 const REDRAW_MILLIS = 20e3;
@@ -16,6 +18,8 @@ const REDRAW_MILLIS = 20e3;
 const SPARE_ROWS = 20;
 /** No row is lower. */
 const ROW_PIXELS_MIN = 32;
+/** So many lines of running branches ask for their writes at once. Others do when pointed at. */
+const EAGER_LINES_MAX = 8;
 /** The distances that marks on the axis may have, in seconds. */
 const MARK_STEPS = [5, 15, 60, 300, 900, 3600, 3 * 3600, 6 * 3600, 86400, 7 * 86400, 30 * 86400];
 
@@ -131,6 +135,44 @@ function makeSlider(lane, span, oldest, choose) {
 }
 
 /**
+ * The last question for the writes of each line, by its path and its period.
+ * @type {Map<string, {time: number, answer: Promise<Writes | null>}>}
+ */
+const askedWrites = new Map();
+
+/**
+ * Draws a bar on a line for each period in which its branch has committed. A click there chooses
+ * a moment as anywhere else.
+ * @param {HTMLElement} bars @param {import("./api.js").Place} place @param {Span} span
+ * @param {number} oldest
+ */
+async function drawWrites(bars, place, span, oldest) {
+  const since = Math.max(oldest, span.start);
+  const key = `${branchPath(place)} ${Math.round(Math.log2(span.end - since))}`;
+  for (const [old, { time }] of askedWrites) {
+    if (span.end - time >= REDRAW_MILLIS) askedWrites.delete(old);
+  }
+  if (!askedWrites.has(key)) {
+    const path = branchPath(place) + url`/writes?since=${new Date(since).toISOString()}`;
+    // Without them, the line still works.
+    askedWrites.set(key, { time: span.end, answer: get(path).catch(() => null) });
+  }
+  const writes = await askedWrites.get(key)?.answer;
+  if (!writes) return;
+
+  const start = Date.parse(writes.since);
+  const period = (Date.parse(writes.until) - start) / writes.wal_bytes.length;
+  const most = Math.max(...writes.wal_bytes);
+  const drawn = writes.wal_bytes.map((bytes, at) => {
+    const bar = mark("writes", span, start + at * period);
+    bar.style.width = percent(span, span.start + period);
+    bar.style.height = `${15 + 30 * Math.sqrt(bytes / most)}%`;
+    return bytes > 0 && bar;
+  });
+  fill(bars, ...drawn);
+}
+
+/**
  * The line from a branch up to its parent.
  * @param {Branch} branch @param {Span} span @param {number} rise Its length in rows.
  */
@@ -150,8 +192,12 @@ function gap(rows) {
   return made;
 }
 
-/** @param {string} project @param {Row} row @param {Span} span @param {HTMLElement[]} forks */
-function drawRow(project, { branch, depth }, span, forks) {
+/**
+ * @param {string} project @param {Row} row @param {Span} span @param {HTMLElement[]} forks
+ * @param {boolean} isEager Whether it asks for its writes at once.
+ */
+function drawRow(project, { branch, depth }, span, forks, isEager) {
+  const bars = box("bars");
   const oldest = Math.max(begin(branch), span.end - 1000 * branch.history_seconds);
   const lane = element(
     "div",
@@ -164,12 +210,16 @@ function drawRow(project, { branch, depth }, span, forks) {
       "data-focus": `lane ${branch.name}`,
     },
     ...forks,
+    bars,
     mark("life", span, begin(branch)),
     mark("kept", span, oldest),
     mark("begin", span, begin(branch)),
     branch.restored_at && mark("restored", span, Date.parse(branch.restored_at)),
   );
   makeSlider(lane, span, oldest, (time) => chooseMoment({ project, branch }, time));
+  const showWrites = () => drawWrites(bars, { project, branch }, span, oldest);
+  for (const type of ["pointerenter", "focus"]) lane.addEventListener(type, showWrites);
+  if (isEager) showWrites();
 
   const href = pageOf({ project, branch });
   const link = element("a", { href, title: branch.name, "data-focus": href }, branch.name);
@@ -215,16 +265,19 @@ function drawTree(project, branches, filter, seconds, top) {
       const rise = index - (places.get(branch.parent ?? "") ?? index);
       return rise > 0 ? [drawFork(branch, span, rise)] : [];
     });
-  const drawn = rows
-    .slice(from, to)
-    .map((row, at) => drawRow(project, row, span, forksOf(from + at)));
+  const shown = rows.slice(from, to);
+  const eager = shown.filter(({ branch }) => branch.state === "running").slice(0, EAGER_LINES_MAX);
+  const drawn = shown.map((row, at) =>
+    drawRow(project, row, span, forksOf(from + at), eager.includes(row)),
+  );
   const titles = [box("state", "State"), box("figure", "Retention"), box("figure", "Own size")];
   const head = box("row head", box("name", "Branch"), axis(span), ...titles);
   return [
     box("tree", head, gap(from), ...drawn, gap(rows.length - to)),
     hint(
-      `${count(rows.length, "branch", "branches")}. A line is thick where history is kept, and ` +
-        "◇ marks a restore or reset. Choose a moment to branch from, look at or restore.",
+      `${count(rows.length, "branch", "branches")}. A line is thick where history is kept, bars ` +
+        "show its writes, and ◇ marks a restore or reset. Choose a moment to see its commits, or " +
+        "to branch from, look at or restore it.",
     ),
   ];
 }

@@ -15,13 +15,14 @@ macro_rules! files {
     ($($name:literal),*) => { [$(($name, include_str!(concat!("../console/", $name)))),*] };
 }
 
-const FILES: [(&str, &str); 18] = files![
+const FILES: [(&str, &str); 19] = files![
     "index.html",
     "icon.svg",
     "console.css",
     "api.js",
     "branch.js",
     "cluster.js",
+    "commits.js",
     "dialogs.js",
     "elements.js",
     "layers.js",

@@ -31,6 +31,7 @@ pub mod postgres;
 pub mod projects;
 pub mod startup;
 
+mod changes;
 pub mod masking;
 pub mod project_moves;
 pub mod refresh;

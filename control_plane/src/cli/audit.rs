@@ -24,7 +24,9 @@ impl Audit {
         let mut query = vec![("limit", self.limit.to_string())];
         match At::read_and_tell(self.before.as_deref())? {
             At::Now => {}
-            At::Lsn(_) | At::Snapshot(_) => anyhow::bail!("--before takes a time, and no LSN"),
+            At::Lsn(_) | At::Snapshot(_) | At::Before(_) => {
+                anyhow::bail!("--before takes a time, and no LSN")
+            }
             At::Time(time) => query.push(("before", time.to_string())),
         }
         query.extend(options.named_project().map(|name| ("project", name.to_owned())));

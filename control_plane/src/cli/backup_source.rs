@@ -105,7 +105,7 @@ pub fn time(text: Option<&str>) -> anyhow::Result<Option<Timestamp>> {
             Ok(Some(time + jiff::SignedDuration::from_millis(999)))
         }
         At::Time(time) => Ok(Some(time)),
-        At::Lsn(_) | At::Snapshot(_) => bail!(
+        At::Lsn(_) | At::Snapshot(_) | At::Before(_) => bail!(
             "a backup is chosen by a time, as 'varve backup list' shows them. Its branches come \
              back with their history and their snapshots"
         ),

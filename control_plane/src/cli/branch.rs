@@ -355,7 +355,7 @@ fn restore(
             // Resolve the moment first, so that an invalid one fails before the question.
             let lsn = find()?.lsn;
             let moment = match at {
-                At::Time(_) | At::Snapshot(_) => format!("{at} ({lsn})"),
+                At::Time(_) | At::Snapshot(_) | At::Before(_) => format!("{at} ({lsn})"),
                 At::Now | At::Lsn(_) => lsn.to_string(),
             };
             Ok(Some(format!(

@@ -5,16 +5,18 @@ use catalog::branch_name;
 use clap::Args;
 use control::postgres::schemas;
 
+use crate::cli::change_stream::Rows;
 use crate::cli::moment::At;
 use crate::cli::{Options, Session, path_among, print, print_json, warn};
 
 /// Options of `varve branch diff`.
 #[derive(Args)]
+#[command(mut_group("Rows", |group| group.requires("rows")))]
 pub struct Diff {
-    /// The branch whose schema is taken as the old one.
+    /// The branch that is taken as the old one.
     #[arg(value_name = "BRANCH")]
     old: String,
-    /// The one with the new schema, in the same project. It may be the same branch.
+    /// The new one, in the same project. It may be the same branch.
     new: String,
     /// A moment of the first branch [default: now]
     #[arg(long, value_name = "LSN|TIME|@SNAPSHOT")]
@@ -25,6 +27,17 @@ pub struct Diff {
     /// The database [default: the one that the project was made with, or postgres]
     #[arg(long)]
     database: Option<String>,
+    /// Compare the rows of tables, and not the schemas.
+    #[arg(long)]
+    rows: bool,
+    #[command(flatten)]
+    which: Rows,
+    /// With --rows: read all tables whole, and not only the blocks that the WAL names.
+    #[arg(long, requires = "rows")]
+    full: bool,
+    /// With --rows: show them even if only one of the two branches is masked.
+    #[arg(long, requires = "rows")]
+    unmasked: bool,
 }
 
 impl Diff {
@@ -42,6 +55,14 @@ impl Diff {
         for (name, at) in [("base_at", self.old_at), ("at", self.new_at)] {
             query.extend(At::read_and_tell(at.as_deref())?.for_api().map(|at| (name, at)));
         }
+        if self.rows {
+            query.extend(
+                [("full", self.full), ("unmasked", self.unmasked)]
+                    .map(|(name, flag)| (name, flag.to_string())),
+            );
+            return self.which.print(session, &format!("{path}/rows"), query, options);
+        }
+
         let diff: schemas::Diff = session.wait(session.api.get(&path, &query))?;
         if options.json {
             return print_json(&diff);

@@ -9,6 +9,8 @@ mod backup_source;
 mod backup_verify;
 pub mod branch;
 mod branch_script;
+mod change_stream;
+pub mod changes;
 mod clients;
 pub mod config;
 mod confirm;

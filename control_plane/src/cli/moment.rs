@@ -6,6 +6,7 @@ use std::io::IsTerminal as _;
 
 use anyhow::bail;
 use catalog::branch_name::SNAPSHOT_SIGN;
+use changes::CommitName;
 use control::branches::retention_settings::SECONDS_MAX;
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, Zoned};
@@ -26,6 +27,8 @@ pub enum At {
     Time(Timestamp),
     /// A snapshot, with its sign.
     Snapshot(String),
+    /// Right before a commit.
+    Before(CommitName),
 }
 
 impl At {
@@ -38,6 +41,14 @@ impl At {
         if text.starts_with(SNAPSHOT_SIGN) {
             return Ok(At::Snapshot(text.into()));
         }
+        if let Some((word, commit)) = text.split_once(char::is_whitespace)
+            && word.eq_ignore_ascii_case("before")
+        {
+            return commit.parse().map(At::Before).map_err(anyhow::Error::msg);
+        }
+        if text.parse::<CommitName>().is_ok() {
+            bail!("for the moment before that commit, write \"before {text}\"");
+        }
         if let Ok(lsn) = text.parse() {
             return Ok(At::Lsn(lsn));
         }
@@ -48,7 +59,7 @@ impl At {
             Err(Refusal::NoTime) => bail!(
                 "'{text}' is neither an LSN like 0/16B3748 nor a time like \"2026-11-22 \
                  10:00:00+01\", \"yesterday 17:30\" or \"5 minutes ago\". A snapshot is written \
-                 @NAME"
+                 @NAME, and the moment before a commit \"before COMMIT\""
             ),
         }
     }
@@ -67,7 +78,7 @@ impl At {
     pub fn for_api(&self) -> Option<String> {
         match self {
             At::Now => None,
-            At::Lsn(lsn) => Some(lsn.to_string()),
+            At::Lsn(_) | At::Before(_) => Some(self.to_string()),
             At::Time(time) => Some(time.to_string()),
             At::Snapshot(name) => Some(name.clone()),
         }
@@ -80,6 +91,7 @@ impl fmt::Display for At {
             At::Now => write!(output, "now"),
             At::Snapshot(name) => write!(output, "{name}"),
             At::Lsn(lsn) => write!(output, "{lsn}"),
+            At::Before(commit) => write!(output, "before {commit}"),
             At::Time(time) => {
                 write!(output, "{}", time.to_zoned(TimeZone::system()).strftime("%F %T%.f%:z"))
             }

@@ -26,9 +26,14 @@ impl Display {
         })
     }
 
+    /// Takes the bar away while something else is printed.
+    pub fn suspend<T>(&self, print: impl FnOnce() -> T) -> T {
+        self.bar.suspend(print)
+    }
+
     /// Prints a line above the bar.
     pub fn say(&self, line: &str) {
-        self.bar.suspend(|| warn(line));
+        self.suspend(|| warn(line));
     }
 
     /// `line` says the same in words.

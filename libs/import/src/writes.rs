@@ -6,9 +6,9 @@
 
 use std::collections::HashSet;
 
-use pgformat::records::{INIT_PAGE, XACT_HAS_INFO, XACT_MASK, heap, heap2, rmgr, xact};
+use pgformat::records::{INIT_PAGE, XACT_MASK, heap, heap2, rmgr, xact};
+use pgformat::transaction::End;
 use pgformat::wal::{LogicalMessage, Record, StreamDecoder, WalError};
-use pgformat::{Cursor, Layout, Short};
 use types::{FileTag, Lsn, Major, Oid, Xid};
 
 /// The files of `pg_statistic` and `pg_statistic_ext_data`, and of their TOAST tables, as `initdb`
@@ -18,12 +18,6 @@ const STATISTICS: [Oid; 4] = [2619, 2840, 3429, 3430];
 const ROLES: Oid = 1260;
 /// The number of Postgres's cache `AUTHOID`, in all majors.
 const ROLE_CACHE: u8 = 11;
-/// Flags of a commit or abort record.
-const HAS_DATABASE: u32 = 1 << 0;
-const HAS_SUBXACTS: u32 = 1 << 1;
-const HAS_RELATIONS: u32 = 1 << 2;
-const HAS_INVALIDATIONS: u32 = 1 << 3;
-const HAS_DROPPED_STATS: u32 = 1 << 8;
 
 /// The prefix of a logical message. Varve ends a transaction with it whose changes nobody would
 /// miss.
@@ -74,7 +68,7 @@ impl Writes {
         let Sought::Work(moved) = &self.sought else {
             return record.rmid == rmgr::XACT
                 && (kind == xact::COMMIT || kind == xact::COMMIT_PREPARED)
-                && End::decode(record).map_or(true, |end| end.changes_role);
+                && End::decode(record).map_or(true, changes_role);
         };
         if record.rmid == rmgr::LOGICAL_MESSAGE {
             if LogicalMessage::decode(&record.main).is_ok_and(|own| own.prefix == OWN_TRANSACTION) {
@@ -93,9 +87,8 @@ impl Writes {
             // Nobody can tell what a prepared transaction is for.
             return kind == xact::PREPARE;
         }
-        let Ok(End { subxacts, .. }) = End::decode(record) else { return true };
-        let ended = subxacts.into_iter().chain([record.xid]);
-        ended.filter(|xid| self.open.remove(xid)).count() > 0 && kind == xact::COMMIT
+        let Ok(end) = End::decode(record) else { return true };
+        end.xids().filter(|xid| self.open.remove(xid)).count() > 0 && kind == xact::COMMIT
     }
 }
 
@@ -112,43 +105,25 @@ fn changes_rows(record: &Record, moved: &HashSet<(Oid, Oid)>) -> bool {
     }
 }
 
-/// What a commit or abort record says.
-struct End {
-    subxacts: Vec<Xid>,
-    changes_role: bool,
-}
-
-impl End {
-    /// `time i64 | flags u32 | database | subtransactions | relations | statistics |
-    /// invalidations`, where the flags say which parts are there, and each list has its count.
-    fn decode(record: &Record) -> Result<End, Short> {
-        let mut fields = Cursor::new(&record.main);
-        fields.i64()?;
-        let flags = if record.info & XACT_HAS_INFO != 0 { fields.u32()? } else { 0 };
-        if flags & HAS_DATABASE != 0 {
-            fields.take(8)?;
-        }
-        let mut list = |flag: u32, size: usize| {
-            let count = if flags & flag != 0 { fields.u32()? } else { 0 };
-            Ok::<_, Short>(fields.take(count as usize * size)?.chunks(size))
-        };
-        let subxacts = list(HAS_SUBXACTS, 4)?.map(|id| Cursor::new(id).u32());
-        let subxacts = subxacts.collect::<Result<_, _>>()?;
-        list(HAS_RELATIONS, 12).map(drop)?;
-        list(HAS_DROPPED_STATS, Layout::of(record.major).dropped_statistics_size).map(drop)?;
-        // The invalidation of one row begins with the number of its cache.
-        let is_role = |message: &[u8]| message[0] == ROLE_CACHE;
-        Ok(End { subxacts, changes_role: list(HAS_INVALIDATIONS, 16)?.any(is_role) })
-    }
+/// The invalidation of one row begins with the number of its cache.
+fn changes_role(end: End<'_>) -> bool {
+    end.invalidations.unwrap_or_default().iter().any(|message| message[0] == ROLE_CACHE)
 }
 
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use pgformat::records::XACT_HAS_INFO;
     use pgformat::wal::BlockRef;
     use types::Fork;
 
     use super::*;
+
+    /// Flags of a commit or abort record.
+    const HAS_DATABASE: u32 = 1 << 0;
+    const HAS_SUBXACTS: u32 = 1 << 1;
+    const HAS_RELATIONS: u32 = 1 << 2;
+    const HAS_INVALIDATIONS: u32 = 1 << 3;
 
     fn record(xid: Xid, (rmid, info): (u8, u8), main: Vec<u8>) -> Record {
         let main = main.into();

@@ -19,6 +19,7 @@ pub mod relmap;
 pub mod segment;
 pub mod slot;
 pub mod sql;
+pub mod transaction;
 pub mod wal;
 
 pub use cursor::{Cursor, Short};

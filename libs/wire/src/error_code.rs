@@ -40,6 +40,12 @@ const STATUS: &str = "'varve status' shows what is wrong";
 error_codes! {
     /// The token is missing, invalid or expired, or does not cover this request.
     Authentication = "authentication" => "use a key or a token that covers this request",
+    /// The branch's history has no commit with this name.
+    CommitNotFound = "commit_not_found" => "'varve commits --branch BRANCH' lists them",
+    /// A commit cannot be reverted with certainty, and nothing was changed.
+    UndoRefused = "undo_refused",
+    /// No commit can be named at which the answer to a query has changed.
+    BisectRefused = "bisect_refused",
     /// An API key has this name already, or there are too many.
     ApiKeyExists = "api_key_exists" => "choose another name, or revoke a key",
     /// An API key cannot have this name or this scope.

@@ -1,99 +1,19 @@
 //! The ends of transactions, prepared transactions, and replication origins.
 
-use pgformat::records::{XACT_HAS_INFO, XACT_MASK, replorigin, xact};
+use pgformat::records::{XACT_MASK, replorigin, xact};
+use pgformat::transaction::{End, list};
 use pgformat::wal::Record;
-use pgformat::{Cursor, Layout, Short};
-use types::{FileTag, Lsn, Xid};
+use pgformat::{Cursor, Short};
+use types::{Lsn, Xid};
 
 use crate::changes::Changes;
 use crate::error::Fault;
 use crate::state::ClusterState;
 use crate::{keys, relations, slru};
 
-/// Flags of a commit or abort record (`XACT_XINFO_HAS_..`).
-const HAS_DATABASE: u32 = 1 << 0;
-const HAS_SUBXACTS: u32 = 1 << 1;
-const HAS_RELATIONS: u32 = 1 << 2;
-const HAS_INVALIDATIONS: u32 = 1 << 3;
-const HAS_TWOPHASE: u32 = 1 << 4;
-const HAS_ORIGIN: u32 = 1 << 5;
-const HAS_GID: u32 = 1 << 7;
-const HAS_DROPPED_STATS: u32 = 1 << 8;
-
 /// Status of a transaction in `pg_xact`.
 const COMMITTED: u8 = 1;
 const ABORTED: u8 = 2;
-
-/// What a commit or abort record says (`xl_xact_commit`, `xl_xact_abort`): `time i64 | flags u32`,
-/// then what the flags announce.
-struct End<'a> {
-    /// When it ended, in Postgres's microseconds since 2000.
-    time: i64,
-    /// Ids of its subtransactions, four bytes each.
-    subxacts: &'a [u8],
-    /// Relations that are deleted with it.
-    relations: Vec<FileTag>,
-    /// Whether it has invalidations, as every commit has that changes a catalog.
-    changes_catalogs: bool,
-    /// The prepared transaction that ends; otherwise it is the record's own.
-    prepared: Option<Xid>,
-    /// Position and time on the server that this transaction was replicated from.
-    origin: Option<(Lsn, i64)>,
-}
-
-/// The `count i32` entries of `size` bytes that come next.
-fn list<'a>(fields: &mut Cursor<'a>, size: usize) -> Result<&'a [u8], Short> {
-    let count = fields.u32()? as usize;
-    fields.take(count.checked_mul(size).ok_or(Short)?)
-}
-
-impl<'a> End<'a> {
-    fn decode(record: &'a Record) -> Result<End<'a>, Short> {
-        let mut fields = Cursor::new(&record.main);
-        let mut end = End {
-            time: fields.i64()?,
-            subxacts: &[],
-            relations: Vec::new(),
-            changes_catalogs: false,
-            prepared: None,
-            origin: None,
-        };
-
-        let flags = if record.info & XACT_HAS_INFO != 0 { fields.u32()? } else { 0 };
-        if flags & HAS_DATABASE != 0 {
-            fields.take(8)?;
-        }
-        if flags & HAS_SUBXACTS != 0 {
-            end.subxacts = list(&mut fields, 4)?;
-        }
-        if flags & HAS_RELATIONS != 0 {
-            let mut locators = Cursor::new(list(&mut fields, 12)?);
-            while !locators.rest().is_empty() {
-                end.relations.push(relations::locator(&mut locators)?);
-            }
-        }
-        if flags & HAS_DROPPED_STATS != 0 {
-            list(&mut fields, Layout::of(record.major).dropped_statistics_size)?;
-        }
-        if flags & HAS_INVALIDATIONS != 0 {
-            list(&mut fields, 16)?;
-            end.changes_catalogs = true;
-        }
-        if flags & HAS_TWOPHASE != 0 {
-            end.prepared = Some(fields.u32()?);
-            if flags & HAS_GID != 0 {
-                fields.c_string()?;
-            }
-        }
-        if flags & HAS_ORIGIN != 0 {
-            end.origin = Some((Lsn(fields.u64()?), fields.i64()?));
-        }
-
-        // Leftover bytes mean that the length of some part was misjudged, and that everything after
-        // it was read from the wrong offset.
-        if fields.rest().is_empty() { Ok(end) } else { Err(Short) }
-    }
-}
 
 /// `xid`, then the ids in `subxacts`.
 fn with_subxacts(xid: Xid, subxacts: &[u8]) -> impl Iterator<Item = Xid> {
@@ -194,12 +114,12 @@ fn end_transaction(
         return Err(Fault::Malformed("no transaction"));
     }
 
-    let xids = || with_subxacts(xid, end.subxacts);
+    let xids = || end.xids();
     for xid in xids() {
         state.advance_next_xid_past(xid);
         state.uncommitted_files.forget_created_by(xid, changes);
     }
-    if end.changes_catalogs {
+    if end.invalidations.is_some() {
         state.uncommitted_files.forget_unknown_creators(changes);
     }
 

@@ -117,6 +117,31 @@ fn use_a_branch(cluster: &Cluster, browser: &Browser) {
     assert!(!branch_names(cluster).contains("cart"));
 }
 
+fn undo_a_commit(cluster: &Cluster, browser: &Browser) {
+    cluster.sql("main", &format!("CREATE TABLE notes AS SELECT 1 AS id, text '{MARKUP}' AS body"));
+    cluster.sql("main", "ALTER TABLE notes ADD PRIMARY KEY (id)");
+    std::thread::sleep(Duration::from_millis(1100));
+    let before = jiff::Timestamp::now();
+    cluster.sql("main", "UPDATE notes SET body = NULL");
+    eventually("the line has bars", || {
+        browser.run("return !!document.querySelector('.lane .writes')") == true
+    });
+
+    choose_moment(browser, "main", before);
+    browser.click("Commits from then");
+    browser.sees("public.notes: 1 update");
+    browser.run("document.querySelector('.result a').click()");
+    browser.sees(&format!("{MARKUP} → NULL"));
+    browser.screenshot("commit");
+    browser.click("Undo…");
+    browser.click("Show the SQL");
+    browser.sees("It does all or nothing");
+    browser.click("Undo commit");
+    browser.sees("has written 1 row");
+    assert_eq!(cluster.sql("main", "SELECT body FROM notes"), MARKUP);
+    browser.click("Branches");
+}
+
 fn use_a_snapshot(cluster: &Cluster, browser: &Browser) {
     cluster.varve(&["snapshot", "create", "release"]);
     browser.sees("Snapshots");
@@ -286,6 +311,7 @@ fn each_page_and_action_works() {
     browser.enter("Find", "");
 
     use_a_branch(&cluster, &browser);
+    undo_a_commit(&cluster, &browser);
     use_a_snapshot(&cluster, &browser);
     stop_a_protected_branch(&cluster, &browser);
     look_at_the_cluster(&cluster, &browser);

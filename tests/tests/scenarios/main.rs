@@ -4,6 +4,7 @@
 mod api_keys;
 mod backups;
 mod branches;
+mod changes;
 mod command_line;
 mod compressed_backups;
 mod connection_budget;
@@ -43,6 +44,7 @@ mod pages;
 mod postgres;
 mod projects;
 mod proxy;
+mod random_changes;
 mod refreshes;
 mod released;
 mod restore;

@@ -117,6 +117,33 @@ fn walk_routes(cluster: &Cluster) {
     assert!(answered > 25, "{answered}");
 }
 
+/// The same for the routes that need a commit or a second moment, and for a snapshot.
+fn walk_changes(cluster: &Cluster) {
+    let api = cluster.api("/v1/projects/safe", &["historian", "--project", "safe"]);
+    api.call("POST /snapshots", json!({ "name": "first", "branch": "dev" }));
+    cluster.sql("safe:dev", "DELETE FROM orders; DELETE FROM users");
+    let read = |request: &str, body: Value| {
+        let (status, text) = api.send_for_text(request, body).expect("an answer");
+        assert!(status == 200 && !text.to_lowercase().contains(REAL), "{request}: {text}");
+        text
+    };
+    let listed = read("GET /branches/dev/commits?since=@first&table=users", Value::Null);
+    let lines = listed.lines().map(|line| serde_json::from_str::<Value>(line).expect("JSON"));
+    let commit =
+        lines.filter_map(|line| Some(line["commit"]["commit"].as_str()?.to_owned())).next_back();
+    let commit = format!("/branches/dev/commits/{}", commit.expect("a commit"));
+    for (request, body) in [
+        (format!("GET {commit}"), Value::Null),
+        (format!("POST {commit}/undo"), json!({})),
+        ("GET /branches/dev/diff/rows?base=dev&base_at=@first".into(), Value::Null),
+        ("GET /branches/dev/diff/rows?base=main&unmasked=true".into(), Value::Null),
+        ("POST /branches/dev/bisect".into(), json!({ "sql": "TABLE users", "from": "@first" })),
+    ] {
+        assert!(read(&request, body).contains(KEPT), "{request}");
+    }
+    api.call("POST /branches/dev/restore", json!({ "at": "@first" }));
+}
+
 /// The same for the routes of Neon's API that read.
 fn walk_neons_routes(cluster: &Cluster) {
     let api = cluster.api("/api/v2", &["neon", "--project", "safe"]);
@@ -207,6 +234,7 @@ fn no_planted_value_reaches_a_masked_project_or_its_key() {
     for promotion in [&["promote", "safe"][..], &["promote", "safe", "--check"]] {
         assert!(cluster.refused(promotion).1.contains("would lose its rules"));
     }
+    walk_changes(&cluster);
     walk_neons_routes(&cluster);
     walk_routes(&cluster);
 

@@ -202,7 +202,7 @@ fn in_production(source: &Source, sql: &str) -> String {
 }
 
 #[test]
-fn the_readme_branches_a_running_server() {
+fn the_readme_branches_a_running_server_and_undoes_a_commit() {
     let steps = steps_of("../README.md");
     let (first, others) = steps.split_first().expect("commands");
     let commands = first.commands.lines().filter_map(|line| line.split('#').next());
@@ -213,8 +213,13 @@ fn the_readme_branches_a_running_server() {
     let source = production();
     let mut reader = Reader::new(&cluster);
     reader.import_from(&source);
+    cluster.sql("main", "CREATE TABLE orders (id int PRIMARY KEY, price int)");
+    cluster.sql("main", "INSERT INTO orders VALUES (1, 40), (2, 75)");
+    let listed = "$(varve commits --table orders | tail -1 | cut -d ' ' -f 1)";
+    reader.placeholders.push(("1-01A3F2C8", listed.into()));
     reader.follow(others);
 
+    assert_eq!(cluster.sql("main", "SELECT sum(price) FROM orders"), "115");
     assert_eq!(cluster.sql("prod:test", "DELETE FROM customers RETURNING id"), "1");
     assert_eq!(in_production(&source, "SELECT count(*) FROM customers"), "1");
 }

@@ -4,6 +4,7 @@ pub(crate) mod access;
 mod activity;
 mod backups;
 mod branches;
+mod changes;
 mod cluster;
 mod endpoints;
 mod history;
@@ -119,6 +120,12 @@ type Answer<T> = Result<Json<T>, ApiError>;
         postgres::delete_database,
         postgres::diff,
         postgres::run_sql,
+        changes::list_commits,
+        changes::show_commit,
+        changes::undo_commit,
+        changes::diff_rows,
+        changes::bisect,
+        changes::writes_over_time,
         cluster::branch_tree,
         cluster::branch_layers,
         history::branch_history,

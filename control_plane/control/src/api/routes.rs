@@ -8,7 +8,7 @@ use super::access::{Audit, Rule, Rules};
 use super::permissions::Need;
 use super::scope::PROJECT_PREFIX;
 use super::{
-    AppState, activity, backups, branches, cluster, endpoints, history, imports, masking,
+    AppState, activity, backups, branches, changes, cluster, endpoints, history, imports, masking,
     operations, postgres, projects, refresh, safekeepers, service, snapshots, v2,
 };
 
@@ -202,6 +202,12 @@ fn of_branch() -> Vec<Route> {
         delete "/databases/{database}"  Creator Body    postgres::delete_database;
         post   "/databases/{database}/publish" Creator Body postgres::publish;
         get    "/diff"                  Member  Nothing postgres::diff;
+        get    "/diff/rows"             Creator Request changes::diff_rows;
+        get    "/commits"               Creator Nothing changes::list_commits;
+        get    "/commits/{commit}"      Creator Request changes::show_commit;
+        post   "/commits/{commit}/undo" Creator Request changes::undo_commit;
+        post   "/bisect"                Creator Request changes::bisect;
+        get    "/writes"                Member  Nothing changes::writes_over_time;
         post   "/sql"                   Creator Request postgres::run_sql;
         get    "/layers"                Creator Nothing cluster::branch_layers;
     }

@@ -66,7 +66,7 @@ impl FromRequestParts<AppState> for BranchName {
     }
 }
 
-/// Extractor: the branch in the request's path, and the role or the database that follows it.
+/// Extractor: the branch in the request's path, and the role, database or commit that follows it.
 pub struct InBranch(pub Branch, pub String);
 
 impl FromRequestParts<AppState> for InBranch {
@@ -75,7 +75,7 @@ impl FromRequestParts<AppState> for InBranch {
     async fn from_request_parts(parts: &mut Parts, app: &AppState) -> Result<Self, ApiError> {
         let BranchName(name) = BranchName::from_request_parts(parts, app).await?;
         let mut variables = variables(parts).await?;
-        let object = variables.remove("role").or_else(|| variables.remove("database"));
+        let object = ["role", "database", "commit"].iter().find_map(|name| variables.remove(*name));
         let branch = app.shared.catalog.get().await?.live_branch(&name)?.clone();
         Ok(InBranch(branch, object.unwrap_or_default()))
     }

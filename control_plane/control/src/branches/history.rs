@@ -1,13 +1,16 @@
 //! Finds the position in WAL that belongs to a moment of a branch's history.
 
+use std::ops::Range;
 use std::str::FromStr;
 
+use archive::Stretch;
 use axum::http::StatusCode;
 use catalog::Catalog;
 use catalog::branch::preparation::Point;
 use catalog::branch::{Branch, Position};
 use catalog::branch_name::{self, SNAPSHOT_SIGN};
 use catalog::import::Consistent;
+use changes::CommitName;
 use jiff::Timestamp;
 use node::shared::state::SharedState;
 use types::{Lsn, TimelineId};
@@ -22,6 +25,8 @@ pub enum Moment {
     Lsn(Lsn),
     /// A date with a time of day.
     Time(Timestamp),
+    /// Right before a commit.
+    Before(CommitName),
 }
 
 impl Moment {
@@ -40,13 +45,18 @@ impl FromStr for Moment {
     type Err = ApiError;
 
     fn from_str(text: &str) -> Result<Moment, ApiError> {
+        if let Some(commit) = text.strip_prefix("before ") {
+            let invalid =
+                |message: String| ApiError::bad_request(ErrorCode::MomentInvalid, message);
+            return commit.parse().map(Moment::Before).map_err(invalid);
+        }
         let lsn = text.parse().map(Moment::Lsn).ok();
         lsn.or_else(|| text.parse().map(Moment::Time).ok()).ok_or_else(|| {
             ApiError::bad_request(
                 ErrorCode::MomentInvalid,
                 format!(
                     "'{text}' is neither an LSN like 0/16B3748 nor a time like \
-                     2026-11-22T10:00:00Z, nor a snapshot like @NAME"
+                     2026-11-22T10:00:00Z, nor @SNAPSHOT or 'before COMMIT'"
                 ),
             )
         })
@@ -111,6 +121,17 @@ pub async fn position_at(
             }
             lsn
         }
+        Some(Moment::Before(name)) => {
+            let lsn = Box::pin(position_at(state, branch, Some(Moment::Lsn(name.lsn)))).await;
+            let history = wal_of(&catalog, branch, end);
+            let read = |id, range: Range<Lsn>| state.storage.wal(id, range.start, range.end);
+            if !history.covers(name)
+                || (lsn.is_ok() && !changes::is_commit(&history, name, read).await?)
+            {
+                return Err(changes::no_commit(name, &branch.name));
+            }
+            lsn?.lsn
+        }
         Some(Moment::Time(time)) => {
             let beginning = catalog.branches.lineage(branch).last().unwrap_or(branch).created_at;
             let first = consistent.map(|consistent| consistent.lsn).unwrap_or_default();
@@ -119,6 +140,25 @@ pub async fn position_at(
     };
 
     Ok(Position { timeline_id: catalog.branches.owner_of(branch, lsn), lsn })
+}
+
+/// Where the WAL of a branch is, up to its `end`.
+pub fn wal_of(catalog: &Catalog, branch: &Branch, end: Lsn) -> changes::History {
+    let mut lineage = Vec::from_iter(catalog.branches.lineage(branch));
+    lineage.reverse();
+    let stretch = |own: &&Branch| Stretch {
+        timeline_id: own.timeline_id,
+        pg_timeline_id: own.pg_timeline_id,
+        start_lsn: own.start_lsn,
+    };
+    let system = catalog.system_of(branch);
+    changes::History {
+        stretches: lineage.iter().map(stretch).collect(),
+        end,
+        begins_idle: lineage[0].ancestor.is_none() && catalog.import_at_root(branch).is_none(),
+        major: system.postgres_version,
+        segment_size: system.wal_segment_size,
+    }
 }
 
 /// How far back a branch can be read. The pageserver counts from the start of an import, and
@@ -139,7 +179,7 @@ pub async fn extent(
 
 fn is_before(moment: Moment, consistent: Consistent) -> bool {
     match moment {
-        Moment::Lsn(lsn) => lsn < consistent.lsn,
+        Moment::Lsn(lsn) | Moment::Before(CommitName { lsn, .. }) => lsn < consistent.lsn,
         Moment::Time(time) => time < consistent.time,
     }
 }

@@ -1,15 +1,19 @@
 //! Brings a superuser's work to the Postgres of a branch, wherever that runs.
 
+use std::convert::Infallible;
 use std::time::Duration;
 
 use axum::http::StatusCode;
 use catalog::branch::Branch;
+use catalog::branch_name;
 use catalog::roles::EndpointKind;
+use catalog::settings::Settings;
 use node::processes::api_client::{ApiClient, CallError};
 use node::public::endpoints::wake;
 use node::shared::state::SharedState;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use types::NodeId;
 use wire::cache::Warming;
 use wire::client::Row;
 use wire::compute::{Reload, Task, WarmingRequest};
@@ -18,7 +22,7 @@ use wire::proxy::Wake;
 
 use crate::branches::branch_reconciler::await_storage;
 use crate::branches::{self, Extras, NewBranch};
-use crate::endpoints::{self, placement, sleep};
+use crate::endpoints::{placement, sleep};
 
 /// Longest that a task may take.
 const TIMEOUT: Duration = Duration::from_secs(240);
@@ -132,28 +136,41 @@ pub async fn with_readable<T, F: Future<Output = Result<T, ApiError>>>(
         return reading(branch.clone()).await;
     }
 
-    let new = NewBranch {
-        name: format!("past-{:08x}", rand::random::<u32>()),
-        from: Some(branch.name.clone()),
-        at: at.map(String::from),
-        ephemeral: true,
-        extras: Extras { lease_seconds: Some(LEASE_SECONDS), ..Extras::default() },
-        ..NewBranch::default()
-    };
-    let view = branches::create(state, branch.project(), &new, true).await?.branch;
-    let renewing = async {
-        loop {
-            state.renew(&view);
-            tokio::time::sleep(Duration::from_secs(LEASE_SECONDS / 3)).await;
-        }
-    };
+    let view = make_view(state, &branch.name, at, Settings::default()).await?;
     let outcome = tokio::select! {
         outcome = reading(view.clone()) => outcome,
-        never = renewing => never,
+        never = keep_renewing(state, || vec![view.clone()]) => match never {},
     };
     // After a failure its lease ends.
     let _ = branches::delete(state, &view.name, true).await;
     outcome
+}
+
+/// Makes a temporary branch from the branch `from`, with further `settings` of Postgres. It is
+/// deleted unless it is [renewed](keep_renewing).
+pub async fn make_view(
+    state: &SharedState,
+    from: &str,
+    at: Option<&str>,
+    settings: Settings,
+) -> Result<Branch, ApiError> {
+    let new = NewBranch {
+        name: format!("past-{:08x}", rand::random::<u32>()),
+        from: Some(from.into()),
+        at: at.map(String::from),
+        ephemeral: true,
+        extras: Extras { lease_seconds: Some(LEASE_SECONDS), settings, ..Extras::default() },
+        ..NewBranch::default()
+    };
+    Ok(branches::create(state, branch_name::project(from), &new, true).await?.branch)
+}
+
+/// Renews the leases of whichever `views` there are.
+pub async fn keep_renewing(state: &SharedState, views: impl Fn() -> Vec<Branch>) -> Infallible {
+    loop {
+        views().iter().for_each(|view| state.renew(view));
+        tokio::time::sleep(Duration::from_secs(LEASE_SECONDS / 3)).await;
+    }
 }
 
 /// Runs a task on a branch's primary, which is started or woken unless it was stopped on purpose.
@@ -172,18 +189,8 @@ pub async fn run_on<R: Request>(
     kind: EndpointKind,
     task: &R,
 ) -> Result<R::Answer, ApiError> {
-    if kind == EndpointKind::Primary {
-        branch.check_not_followed()?;
-    }
-    check_startable(branch, kind)?;
-    await_storage(state, &branch.name).await?;
-    // A stop may be under way, and must not be undone.
-    placement::start_if(state, &branch.name, kind, placement::Start::Wanted, check_startable)
-        .await?;
-    let id = endpoints::describe_named(state, &branch.name, kind).await?.id;
-
-    // The name must not have passed to another branch meanwhile.
-    let node_id = state.catalog.get().await?.same_branch(branch)?.placement(kind).node_id;
+    let node_id = start(state, branch, kind).await?;
+    let id = state.catalog.get().await?.endpoint_id(branch.branch_id, kind);
     match node_id
         .filter(|id| *id != state.node.id())
         .and_then(|id| sleep::api_of(state, id, TIMEOUT))
@@ -194,6 +201,24 @@ pub async fn run_on<R: Request>(
             .map_err(failed),
         None => run_here(state, &id, task).await,
     }
+}
+
+/// Starts or wakes an endpoint, unless it was stopped on purpose. Returns its node.
+pub async fn start(
+    state: &SharedState,
+    branch: &Branch,
+    kind: EndpointKind,
+) -> Result<Option<NodeId>, ApiError> {
+    if kind == EndpointKind::Primary {
+        branch.check_not_followed()?;
+    }
+    check_startable(branch, kind)?;
+    await_storage(state, &branch.name).await?;
+    // A stop may be under way, and must not be undone.
+    placement::start_if(state, &branch.name, kind, placement::Start::Wanted, check_startable)
+        .await?;
+    // The name must not have passed to another branch meanwhile.
+    Ok(state.catalog.get().await?.same_branch(branch)?.placement(kind).node_id)
 }
 
 fn check_startable(branch: &Branch, kind: EndpointKind) -> Result<(), ApiError> {

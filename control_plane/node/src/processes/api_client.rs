@@ -7,9 +7,10 @@ use bytes::Bytes;
 use catalog::roles::CONTROL_PLANE;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use reqwest::{Method, RequestBuilder, StatusCode};
+use reqwest::{Method, RequestBuilder, Response, StatusCode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tokio::time::timeout;
 use wire::http::{ErrorBody, ErrorCode};
 use wire::sockets::{self, Sockets};
 
@@ -162,10 +163,12 @@ impl ApiClient {
     }
 
     fn request(&self, method: Method, path: &str) -> RequestBuilder {
+        self.request_without_timeout(method, path).timeout(self.timeout)
+    }
+
+    fn request_without_timeout(&self, method: Method, path: &str) -> RequestBuilder {
         path.clone_into(&mut self.last_path.lock());
-        sockets::request(method, &self.address, path)
-            .timeout(self.timeout)
-            .bearer_auth((self.token)())
+        sockets::request(method, &self.address, path).bearer_auth((self.token)())
     }
 
     /// Boxed so that this crate compiles it: see the release profile in `Cargo.toml`.
@@ -176,6 +179,11 @@ impl ApiClient {
 
     /// Returns the body of a successful answer.
     async fn exchange(&self, request: RequestBuilder) -> Result<Bytes, CallError> {
+        self.begin(request).await?.bytes().await.map_err(|source| self.unreachable(source))
+    }
+
+    /// Returns a successful answer, whose body is still to be read.
+    async fn begin(&self, request: RequestBuilder) -> Result<Response, CallError> {
         let unreachable = |source| self.unreachable(source);
         let response = match &self.remote {
             None => self.sockets.send(&self.address, request).await.map_err(unreachable)?,
@@ -186,7 +194,7 @@ impl ApiClient {
         };
         let status = response.status();
         if status.is_success() {
-            return response.bytes().await.map_err(unreachable);
+            return Ok(response);
         }
 
         let text = response.text().await.map_err(unreachable)?;
@@ -229,6 +237,28 @@ impl ApiClient {
         query: &[(&str, String)],
     ) -> Result<Vec<u8>, CallError> {
         Ok(self.send(self.request(Method::GET, path).query(query)).await?.into())
+    }
+
+    /// `GET`, or `POST` if there is a `body`, of an answer of any length. It is read with
+    /// [`ApiClient::next_piece`].
+    pub async fn stream(
+        &self,
+        path: &str,
+        query: &[(&str, String)],
+        body: Option<serde_json::Value>,
+    ) -> Result<Response, CallError> {
+        let request = match body {
+            Some(body) => self.request_without_timeout(Method::POST, path).json(&body),
+            None => self.request_without_timeout(Method::GET, path),
+        };
+        let answer = timeout(self.timeout, self.begin(request.query(query))).await;
+        answer.map_err(|source| self.unreachable(source))?
+    }
+
+    /// The next bytes of such an answer; `None` at its end.
+    pub async fn next_piece(&self, answer: &mut Response) -> Result<Option<Bytes>, CallError> {
+        let piece = timeout(self.timeout, answer.chunk()).await;
+        piece.map_err(|source| self.unreachable(source))?.map_err(|source| self.unreachable(source))
     }
 
     /// `PUT` of a JSON body.

@@ -83,9 +83,10 @@ impl RemoteApi {
         Some(RemoteApi { address: with_port(host, port), name, connector: self.connector.clone() })
     }
 
-    /// Sends `request` on a connection of its own, and returns the whole answer.
+    /// Sends `request` on a connection of its own, and returns the whole answer. Without a timeout,
+    /// it returns once the answer has begun.
     pub async fn send(&self, request: reqwest::Request) -> Result<reqwest::Response, Failure> {
-        let time_limit = request.timeout().copied().unwrap_or(CONNECT_TIMEOUT);
+        let time_limit = request.timeout().copied();
         let mut request = Request::try_from(request)?;
         *request.uri_mut() = request.uri().path_and_query().ok_or("no path")?.clone().into();
         request.headers_mut().insert(header::HOST, self.address.parse()?);
@@ -104,10 +105,13 @@ impl RemoteApi {
                 }
                 answer => answer?.into_parts(),
             };
+            if time_limit.is_none() {
+                return Ok(Response::from_parts(head, reqwest::Body::wrap(body)).into());
+            }
             let body = axum::body::to_bytes(axum::body::Body::new(body), ANSWER_BYTES_MAX).await?;
             Ok::<_, Failure>(Response::from_parts(head, body).into())
         };
-        tokio::time::timeout(time_limit, exchange).await?
+        tokio::time::timeout(time_limit.unwrap_or(std::time::Duration::MAX), exchange).await?
     }
 }
 

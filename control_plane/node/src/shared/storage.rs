@@ -132,6 +132,12 @@ fn relay(error: CallError) -> ApiError {
     }
 }
 
+/// "The WAL has expired" says more than "another safekeeper is down".
+fn most_telling(errors: Vec<ApiError>) -> ApiError {
+    let telling = errors.into_iter().max_by_key(|error| error.status == StatusCode::GONE);
+    telling.unwrap_or(ApiError::unavailable(ErrorCode::NoQuorum, "no safekeeper answers"))
+}
+
 impl Storage {
     /// Clients for the roles in the cluster's settings.
     pub fn new(cluster: &Cluster) -> Storage {
@@ -390,11 +396,7 @@ impl Storage {
         let ask = async |one: SafekeeperClient| one.api.get(&path, &query).await.map_err(relay);
         let mut safekeepers = self.safekeepers();
         safekeepers.sort_by_key(SafekeeperClient::is_silent);
-        first_success(safekeepers.into_iter().map(ask)).await.map_err(|errors| {
-            // "The WAL has expired" says more than "another safekeeper is down".
-            let telling = errors.into_iter().max_by_key(|error| error.status == StatusCode::GONE);
-            telling.unwrap_or(ApiError::unavailable(ErrorCode::NoQuorum, "no safekeeper answers"))
-        })
+        first_success(safekeepers.into_iter().map(ask)).await.map_err(most_telling)
     }
 
     /// Committed WAL that lies within one segment.
@@ -403,11 +405,9 @@ impl Storage {
         let query = [("from", from.to_string()), ("to", to.to_string())];
         let ask =
             async |one: SafekeeperClient| one.api.get_bytes(&path, &query).await.map_err(relay);
-        first_success(self.safekeepers().into_iter().map(ask)).await.map_err(|mut errors| {
-            errors
-                .pop()
-                .unwrap_or(ApiError::unavailable(ErrorCode::NoQuorum, "no safekeeper answers"))
-        })
+        let mut safekeepers = self.safekeepers();
+        safekeepers.sort_by_key(SafekeeperClient::is_silent);
+        first_success(safekeepers.into_iter().map(ask)).await.map_err(most_telling)
     }
 
     /// Lets the pageserver permanently drop every part of a timeline that its known children do not

@@ -7,6 +7,7 @@
 
 mod api;
 mod backups;
+mod changes;
 mod console;
 mod cpu;
 mod far;
@@ -132,6 +133,8 @@ enum Part {
     ImportDump,
     /// Backups and their restore between far stores, beside a plain copy.
     Backups,
+    /// `varve commits`, and diffs of few and of many rows. Needs 10 GB of pages.
+    Changes,
     /// How costs grow in a test suite that restores its database before each test.
     Restores,
 }
@@ -207,6 +210,7 @@ fn run(part: Part, bench: &Bench, servers: &mut Option<Servers>, is_tiny: bool) 
         Part::ImportLatency => imports::into_slow_store(bench, is_tiny),
         Part::ImportDump => imports::dump(bench, is_tiny),
         Part::Backups => backups::run(bench, is_tiny),
+        Part::Changes => changes::all(bench, is_tiny),
         Part::Far => far::reads(bench, is_tiny),
         Part::Failover => far::failover(bench, is_tiny),
         Part::Peers => far::peers(bench, is_tiny),

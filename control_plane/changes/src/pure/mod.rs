@@ -1,0 +1,12 @@
+//! The decisions. No IO.
+
+pub mod blocks;
+pub mod event;
+pub mod halving;
+pub mod history;
+pub mod pairs;
+pub mod print;
+pub mod relations;
+pub mod rows;
+pub mod scanner;
+pub mod script;

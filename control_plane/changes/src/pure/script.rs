@@ -1,0 +1,515 @@
+//! Writes the SQL that reverts a commit.
+//!
+//! The script is one transaction. It loads the rows as they were before and after the commit into
+//! temporary tables. One last block (`script.sql`) then does all checks and all writes. So a script
+//! that is cut short changes nothing, and neither does one whose client goes on after errors.
+
+use std::collections::BTreeSet;
+
+use types::sql::{identifier, literal};
+use types::{Oid, PgTimelineId, Xid};
+
+use super::event::Values;
+use super::relations::{Column, SHAPE, Table};
+
+/// What the text of a value depends on (hazard H-R10).
+pub const SETTINGS: [(&str, &str); 11] = [
+    ("client_encoding", "UTF8"),
+    ("standard_conforming_strings", "on"),
+    ("extra_float_digits", "3"),
+    ("DateStyle", "ISO,YMD"),
+    ("IntervalStyle", "postgres"),
+    ("TimeZone", "UTC"),
+    ("bytea_output", "hex"),
+    ("lc_monetary", "C"),
+    ("xmloption", "content"),
+    ("array_nulls", "on"),
+    ("quote_all_identifiers", "off"),
+];
+/// With row security off, Postgres fails where it would hide a row (hazard H-R4).
+const FOR_UNDO: [(&str, &str); 3] =
+    [("row_security", "off"), ("lock_timeout", "10s"), ("jit", "off")];
+/// A statement that loads rows ends once it is this long.
+const BATCH_BYTES: usize = 256 << 10;
+/// The rows that this transaction has inserted or updated, and those deleted or updated. A row that
+/// moves to another partition counts as it would otherwise.
+const COUNTED: &str = "(SELECT ARRAY[sum(n_tup_ins + n_tup_upd), sum(n_tup_del + n_tup_upd)] \
+                       FROM pg_stat_xact_user_tables)";
+/// The script's last statement but for its `COMMIT`.
+pub const RESULT: &str = "TABLE pg_temp.varve_undone;\n";
+
+/// Statements that set these for the rest of a transaction.
+pub fn settings_in_sql(settings: &[(&str, &str)]) -> String {
+    settings.iter().map(|(name, value)| format!("SET LOCAL {name} = '{value}';\n")).collect()
+}
+
+/// A value in SQL. It has no control characters, which a terminal or an editor might act on.
+pub fn constant(value: Option<&str>) -> String {
+    let Some(text) = value else { return "NULL".into() };
+    if !text.contains(|letter: char| letter == '\\' || letter.is_control()) {
+        return format!("'{}'", text.replace('\'', "''"));
+    }
+    let mut escaped = String::new();
+    for letter in literal(text).chars() {
+        if letter.is_control() {
+            escaped.push_str(&format!("\\u{:04X}", u32::from(letter)));
+        } else {
+            escaped.push(letter);
+        }
+    }
+    escaped
+}
+
+/// One line of comment, whatever `text` has.
+pub fn comment(text: &str) -> String {
+    format!("-- {}\n", text.replace(char::is_control, " "))
+}
+
+/// A `DO` block, in quotes that its `body` does not have.
+fn block(body: &str) -> String {
+    let mut quote = String::from("$undo$");
+    while body.contains(&quote) {
+        quote.insert(1, '_');
+    }
+    format!("DO {quote}\n#variable_conflict use_variable\n{body}{quote};\n")
+}
+
+/// Replaces each `{name}` of `template`, and nothing in what it puts there.
+fn fill(template: &str, values: &[(&str, String)]) -> String {
+    let mut parts = template.split('{');
+    let mut text = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let split = part.split_once('}');
+        match split.and_then(|(name, rest)| Some((values.iter().find(|own| own.0 == name)?, rest)))
+        {
+            Some(((_, value), rest)) => text.extend([value, rest]),
+            None => text.extend(["{", part]),
+        }
+    }
+    text
+}
+
+/// What a script reverts, and where.
+pub struct Target {
+    /// The commit's name and time, for people.
+    pub title: String,
+    pub xids: Vec<Xid>,
+    pub system_id: i64,
+    pub timeline: PgTimelineId,
+    pub database: String,
+    /// Updated rows that were touched since are no conflict (hazard H-R3).
+    pub merge: bool,
+    /// Nor is a table with other columns or files (hazard H-R8).
+    pub force: bool,
+}
+
+/// A sequence that the commit has restarted, with the value that it had reached.
+pub struct Sequence {
+    pub name: String,
+    pub value: i64,
+}
+
+/// One table of a script.
+struct Part {
+    table: Table,
+    /// The beginning of the names of its temporary tables.
+    own: String,
+    /// The leaves that the commit has written.
+    written: BTreeSet<Oid>,
+    /// The places of the columns that it has updated in some row.
+    updated: BTreeSet<usize>,
+    /// How many rows the old side has, and the new.
+    counts: [u64; 2],
+}
+
+/// A script that is being written. Each method returns its next statements.
+pub struct Script {
+    target: Target,
+    parts: Vec<Part>,
+    rows: u64,
+    /// The rows of the old and the new side that no statement has yet.
+    batches: [String; 2],
+}
+
+impl Script {
+    pub fn new(target: Target) -> Script {
+        Script { target, parts: vec![], rows: 0, batches: Default::default() }
+    }
+
+    /// Whether it has no table yet.
+    pub fn is_empty(&self) -> bool {
+        self.parts.is_empty()
+    }
+
+    /// Branches look like production (hazard H-R9).
+    fn check_place(&self) -> String {
+        let Target { system_id, timeline, database, .. } = &self.target;
+        format!(
+            "IF (SELECT system_identifier FROM pg_control_system()) <> {system_id}
+        OR left(pg_walfile_name(pg_current_wal_insert_lsn()), 8) <> '{:08X}'
+        OR current_database() <> {}
+    THEN
+        RAISE 'this script is for another branch or database, or the branch was restored since: \
+             make a new one with varve undo';
+    END IF;",
+            timeline.0,
+            constant(Some(database))
+        )
+    }
+
+    fn begin(&self) -> String {
+        let keep_path = "BEGIN PERFORM pg_catalog.set_config('varve.search_path', \
+                         pg_catalog.current_setting('search_path'), true); END\n";
+        [
+            comment(&format!("Reverts {}.", self.target.title)),
+            comment("It does all or nothing. What others have computed from its rows stays."),
+            "BEGIN ISOLATION LEVEL READ COMMITTED;\n".into(),
+            settings_in_sql(&SETTINGS),
+            settings_in_sql(&FOR_UNDO),
+            format!("DO $${keep_path}$$;\nSET LOCAL search_path = pg_catalog, pg_temp;\n"),
+            block(&format!("BEGIN\n    {}\nEND\n", self.check_place())),
+        ]
+        .concat()
+    }
+
+    /// Begins the rows of a `table` as it was after the commit.
+    pub fn add_table(&mut self, table: &Table, written: BTreeSet<Oid>) -> String {
+        let mut text = if self.is_empty() { self.begin() } else { self.flush(0) };
+        let own = format!("varve_{}", self.parts.len() + 1);
+        let part =
+            Part { table: table.clone(), own, written, updated: BTreeSet::new(), counts: [0; 2] };
+        text += "\n";
+        text +=
+            &comment(&format!("{}: its rows before and after the commit.", table.relation.name));
+        for side in ["old", "new"] {
+            text += &format!(
+                "CREATE TEMP TABLE {}_{side} ON COMMIT DROP AS\n    SELECT 0::bigint AS varve_row, \
+                 0::bigint AS varve_equal{} FROM {} t WITH NO DATA;\n",
+                part.own,
+                String::from_iter(
+                    part.columns().map(|own| format!(", t.{}", identifier(&own.name)))
+                ),
+                table.source()
+            );
+        }
+        self.parts.push(part);
+        text
+    }
+
+    /// Adds a row of the last table. See [`super::rows::Change`].
+    pub fn add_row(&mut self, sides: [Option<Values>; 2], equal: u64) -> String {
+        let Some(part) = self.parts.last_mut() else { return String::new() };
+        if let [Some(old), Some(new)] = &sides {
+            let is_updated =
+                |(at, own): &(usize, &Column)| !own.is_generated && old[*at] != new[*at];
+            let columns = part.table.details.columns.iter().enumerate();
+            part.updated.extend(columns.filter(is_updated).map(|(at, _)| at));
+        }
+        self.rows += 1;
+        for ((values, batch), count) in sides.iter().zip(&mut self.batches).zip(&mut part.counts) {
+            let Some(values) = values else { continue };
+            *count += 1;
+            batch.push_str(&format!(",\n    ({}, {equal}", self.rows));
+            values.iter().for_each(|value| batch.extend([", ", &constant(value.as_deref())]));
+            batch.push(')');
+        }
+        self.flush(BATCH_BYTES)
+    }
+
+    /// The statements for the batches that are longer than `len`.
+    fn flush(&mut self, len: usize) -> String {
+        let Some(Part { own, .. }) = self.parts.last() else { return String::new() };
+        let full = self.batches.iter_mut().zip(["old", "new"]).filter(|(rows, _)| rows.len() > len);
+        let insert = |(rows, side): (&mut String, &str)| {
+            format!("INSERT INTO pg_temp.{own}_{side} VALUES{};\n", &std::mem::take(rows)[1..])
+        };
+        full.map(insert).collect()
+    }
+
+    /// The block that does the work. [`RESULT`] and `COMMIT` follow.
+    pub fn finish(mut self, sequences: &[Sequence]) -> String {
+        let rows = self.flush(0);
+        let Script { target, parts, .. } = &self;
+        let each = |text: &dyn Fn(&Part) -> String, between: &str| {
+            Vec::from_iter(parts.iter().map(text)).join(between)
+        };
+        // Deletes come first, since the other writes may need their unique values.
+        let mut writes = Vec::from_iter(parts.iter().flat_map(Part::writes));
+        writes.sort_by_key(|(turn, ..)| *turn);
+        let order = writes.iter().map(|(_, name, _)| format!("(SELECT count(*) FROM {name})"));
+        let order = Vec::from_iter(order).join(",\n                ");
+        let writes = writes.iter().map(|(_, name, statement)| format!("{name} AS ({statement})"));
+
+        let advice = if target.merge {
+            "Undo those later commits first"
+        } else {
+            "Undo those later commits first. In rows that this commit has updated, --merge reverts \
+             the columns that still have its value"
+        };
+        let can_force = target.force && !parts.iter().any(Part::sets_identity);
+        let values = [
+            ("xids", Vec::from_iter(target.xids.iter().map(Xid::to_string)).join(",")),
+            ("roots", each(&|part| constant(Some(&part.table.relation.name)), ", ")),
+            ("place", self.check_place()),
+            ("sources", each(&|part| part.table.source(), ", ")),
+            ("files", each(&Part::check_files, "\n    ")),
+            ("force", can_force.to_string()),
+            ("checks", each(&|part| part.check_rows(target.merge), "\n    ")),
+            ("advice", advice.into()),
+            ("counted", COUNTED.into()),
+            ("writes", Vec::from_iter(writes).join(",\n            ")),
+            ("order", order),
+            ("sequences", Vec::from_iter(sequences.iter().map(advance)).join("\n    ")),
+        ];
+        format!("{rows}\n{}", block(&fill(include_str!("script.sql"), &values)))
+    }
+}
+
+/// Moves a sequence only forward (hazard H-R11).
+fn advance(Sequence { name, value }: &Sequence) -> String {
+    format!(
+        "PERFORM setval(seqrelid, {value}) FROM {name} s, pg_sequence
+        WHERE seqrelid = {}::regclass AND sign(seqincrement) * ({value} - s.last_value::numeric) \
+        >= 0;",
+        constant(Some(name))
+    )
+}
+
+/// The text of some columns of the row `alias`, in which a null differs from all values.
+fn text_of<'a>(alias: &str, columns: impl IntoIterator<Item = &'a Column>) -> String {
+    let names = columns.into_iter().map(|own| format!("{alias}.{}", identifier(&own.name)));
+    format!("format('%s', ROW({}))", Vec::from_iter(names).join(", "))
+}
+
+impl Part {
+    fn columns(&self) -> impl Iterator<Item = &Column> + Clone {
+        self.table.details.columns.iter()
+    }
+
+    fn updated_columns(&self) -> impl Iterator<Item = &Column> + Clone {
+        self.updated.iter().map(|at| &self.table.details.columns[*at])
+    }
+
+    /// Such rows are deleted and inserted, which would lose the columns that were added since.
+    fn sets_identity(&self) -> bool {
+        self.updated_columns().any(|own| own.is_identity)
+    }
+
+    /// Notes whether the table is still what the commit has left (hazard H-R8).
+    fn check_files(&self) -> String {
+        let name = constant(Some(&self.table.relation.name));
+        let leaves = self.table.leaves.iter().filter(|(own, _)| self.written.contains(&own.oid));
+        let files = leaves.map(|(own, details)| {
+            format!("({}, {}, '{}')", own.oid, own.file().map_or(0, |file| file.rel), details.shape)
+        });
+        format!(
+            "IF {name}::regclass::oid <> {} OR EXISTS (SELECT FROM (VALUES {}) was (id, file, shape)
+        LEFT JOIN pg_class c ON c.oid = was.id AND c.oid = ANY (tables) AND c.relfilenode = was.file
+        WHERE c.oid IS NULL OR was.shape <> {})
+    THEN moved := moved || {name}::text; END IF;",
+            self.table.relation.oid,
+            Vec::from_iter(files).join(", "),
+            SHAPE.trim_end()
+        )
+    }
+
+    /// Finds the present rows, their conflicts, and how many will be written.
+    fn check_rows(&self, merge: bool) -> String {
+        let Part { own, counts: [old, new], table, .. } = self;
+        let name = constant(Some(&table.relation.name));
+        let find = if table.details.key.is_empty() { self.by_text() } else { self.by_key(merge) };
+        format!(
+            "IF (SELECT count(*) FROM pg_temp.{own}_old) <> {old}
+        OR (SELECT count(*) FROM pg_temp.{own}_new) <> {new}
+    THEN RAISE 'some rows of this script were not loaded'; END IF;
+    ANALYZE pg_temp.{own}_old (varve_row), pg_temp.{own}_new (varve_row);
+    {find}
+    ANALYZE pg_temp.{own}_now (varve_row, is_inserted);
+    INSERT INTO pg_temp.varve_undone SELECT {name},
+        {old} - count(*) FILTER (WHERE NOT is_inserted), count(*) FILTER (WHERE true = ANY \
+        (reverts)),
+        count(*) FILTER (WHERE is_inserted), count(*) FILTER (WHERE is_kept) FROM \
+        pg_temp.{own}_now;"
+        )
+    }
+
+    /// For a table with a key. `reverts` tells which of the updated columns still have the value
+    /// that the commit has given them.
+    fn by_key(&self, merge: bool) -> String {
+        let Part { own, table, .. } = self;
+        let source = table.source();
+        let name = constant(Some(&table.relation.name));
+        let same_key = |alias: &str| {
+            let tests =
+                table.details.key.iter().map(|key| {
+                    format!("t.{0} {1} {alias}.{0}", identifier(&key.column), key.equals)
+                });
+            Vec::from_iter(tests).join(" AND ")
+        };
+        let is_in_key = |own: &&Column| table.details.key.iter().any(|key| key.column == own.name);
+        let key = |alias| text_of(alias, self.columns().filter(is_in_key));
+        let compare = |test: &str| {
+            let one = |own| {
+                let [old, new, present] = ["o", "n", "t"].map(|alias| text_of(alias, [own]));
+                format!("{old} <> {new} AND {present} {test} {new}")
+            };
+            Vec::from_iter(self.updated_columns().map(one)).join(", ")
+        };
+        let is_updated = "o.varve_row IS NOT NULL";
+
+        format!(
+            "CREATE TEMP TABLE {own}_now ON COMMIT DROP AS
+        SELECT n.varve_row, t.tableoid AS leaf, t.ctid AS place, NOT {is_updated} AS is_inserted,
+            t.ctid IS NOT NULL AND t.xmin = ANY (xids) AND {} = {} AS is_untouched,
+            CASE WHEN {is_updated} AND t.ctid IS NOT NULL THEN ARRAY[{}]::boolean[] END AS reverts,
+            {is_updated} AND (t.ctid IS NULL OR true = ANY (ARRAY[{}]::boolean[])) AS is_kept
+        FROM pg_temp.{own}_new n LEFT JOIN pg_temp.{own}_old o ON o.varve_row = n.varve_row
+            LEFT JOIN {source} t ON {};
+    INSERT INTO pg_temp.varve_conflicts
+        SELECT {name}, {}, CASE WHEN x.place IS NULL THEN 'was deleted' ELSE 'was written' END
+        FROM pg_temp.{own}_now x JOIN pg_temp.{own}_new n ON n.varve_row = x.varve_row
+        WHERE NOT x.is_untouched AND (x.is_inserted OR NOT {merge})
+        UNION ALL SELECT {name}, {}, 'exists again' FROM pg_temp.{own}_old o JOIN {source} t ON {}
+        WHERE NOT EXISTS (SELECT FROM pg_temp.{own}_now x WHERE x.varve_row = o.varve_row)
+            AND NOT EXISTS (SELECT FROM pg_temp.{own}_now x
+                WHERE x.is_inserted AND x.leaf = t.tableoid AND x.place = t.ctid);",
+            text_of("t", self.columns()),
+            text_of("n", self.columns()),
+            compare("="),
+            compare("<>"),
+            same_key("n"),
+            key("n"),
+            key("o"),
+            same_key("o")
+        )
+    }
+
+    /// For a table without a key, where equal rows are counted. A second run finds other numbers
+    /// (hazard H-R9).
+    fn by_text(&self) -> String {
+        let Part { own, table, .. } = self;
+        let source = table.source();
+        let name = constant(Some(&table.relation.name));
+        let [old, new, present] = ["o", "n", "t"].map(|alias| text_of(alias, self.columns()));
+        format!(
+            "CREATE TEMP TABLE {own}_now ON COMMIT DROP AS
+        SELECT varve_row, content, leaf, place, true AS is_inserted, NULL::boolean[] AS reverts,
+            false AS is_kept
+        FROM (SELECT n.varve_row, {new} AS content,
+                row_number() OVER (PARTITION BY {new}) AS number FROM pg_temp.{own}_new n) n
+            LEFT JOIN (SELECT t.tableoid AS leaf, t.ctid AS place, {present} AS content,
+                row_number() OVER (PARTITION BY {present}) AS number
+                FROM {source} t WHERE t.xmin = ANY (xids)) t USING (content, number);
+    INSERT INTO pg_temp.varve_conflicts
+        SELECT {name}, content, 'was written or deleted' FROM pg_temp.{own}_now WHERE place IS NULL
+        UNION ALL SELECT {name}, o.content, format('exists %s times, and not %s', count(t.ctid), \
+        o.equal)
+        FROM (SELECT DISTINCT {old} AS content, o.varve_equal AS equal FROM pg_temp.{own}_old o) o
+            LEFT JOIN {source} t ON {present} = o.content
+        GROUP BY o.content, o.equal HAVING count(t.ctid) <> o.equal;"
+        )
+    }
+
+    /// Its statements, each with its turn and its name. Only updated columns are set, and no
+    /// generated ones (hazard H-R12).
+    fn writes(&self) -> Vec<(u8, String, String)> {
+        let Part { own, table, .. } = self;
+        let source = table.source();
+        let stored = self.columns().filter(|own| !own.is_generated);
+        let names = Vec::from_iter(stored.clone().map(|own| identifier(&own.name)));
+        let list = if names.is_empty() { String::new() } else { format!("({})", names.join(", ")) };
+        let insert = format!("INSERT INTO {} {list} OVERRIDING SYSTEM VALUE", table.relation.name);
+        let is_there = "t.tableoid = x.leaf AND t.ctid = x.place";
+
+        let delete = format!(
+            "DELETE FROM {source} t USING pg_temp.{own}_now x
+                WHERE x.is_inserted AND {is_there} RETURNING 1"
+        );
+        let bring_back = format!(
+            "{insert} SELECT {} FROM pg_temp.{own}_old o
+                WHERE NOT EXISTS (SELECT FROM pg_temp.{own}_now x WHERE x.varve_row = o.varve_row)
+                ORDER BY o.varve_row RETURNING 1",
+            Vec::from_iter(names.iter().map(|name| format!("o.{name}"))).join(", ")
+        );
+        let mut writes =
+            vec![(0, format!("{own}_delete"), delete), (2, format!("{own}_insert"), bring_back)];
+
+        let value = |column: &Column| {
+            let name = identifier(&column.name);
+            match self.updated_columns().position(|own| own.name == column.name) {
+                Some(at) => {
+                    format!("CASE WHEN x.reverts[{}] THEN o.{name} ELSE t.{name} END", at + 1)
+                }
+                None => format!("t.{name}"),
+            }
+        };
+        let swapped = self.updated_columns().zip(1..).filter_map(|(column, at)| match column {
+            Column { is_identity: true, .. } => Some(format!("x.reverts[{at}]")),
+            Column { is_unique: true, .. } => Some(format!("swaps AND x.reverts[{at}]")),
+            _ => None,
+        });
+        let swapped = Vec::from_iter(swapped).join(" OR ");
+        let rows = format!(
+            "pg_temp.{own}_now x, pg_temp.{own}_old o
+                WHERE o.varve_row = x.varve_row AND {is_there} AND true = ANY (x.reverts)"
+        );
+        let settable = self.updated_columns().filter(|own| !own.is_identity);
+        let set = Vec::from_iter(
+            settable.map(|own| format!("{} = {}", identifier(&own.name), value(own))),
+        );
+        if !set.is_empty() {
+            let others =
+                if swapped.is_empty() { String::new() } else { format!(" AND NOT ({swapped})") };
+            let update =
+                format!("UPDATE {source} t SET {} FROM {rows}{others} RETURNING 1", set.join(", "));
+            writes.push((1, format!("{own}_update"), update));
+        }
+        if !swapped.is_empty() {
+            let values = Vec::from_iter(stored.map(value)).join(", ");
+            let take =
+                format!("DELETE FROM {source} t USING {rows} AND ({swapped}) RETURNING {values}");
+            writes.push((0, format!("{own}_take"), take));
+            writes.push((
+                2,
+                format!("{own}_put"),
+                format!("{insert} TABLE {own}_take RETURNING 1"),
+            ));
+        }
+        writes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Hazard H-R10.
+    #[test]
+    fn no_name_and_no_value_ends_its_quotes_or_is_taken_for_a_part_of_the_template() {
+        const ODD: &str = "$undo$ {force} '\"\n-- \\";
+        let mut table = Table::default();
+        table.relation.name = identifier(ODD);
+        table.details.columns = vec![Column { name: ODD.into(), ..Column::default() }];
+        let mut script = Script::new(Target {
+            title: ODD.into(),
+            xids: vec![7],
+            system_id: -1,
+            timeline: PgTimelineId(1),
+            database: ODD.into(),
+            merge: false,
+            force: false,
+        });
+        let mut text = script.add_table(&table, BTreeSet::new());
+        text += &script.add_row([Some(vec![Some(ODD.into())]), None], 0);
+        text += &script.finish(&[]);
+
+        let statements = pgformat::sql::statements(&text);
+        let first =
+            statements.iter().map(|one| one.words[0].as_str()).filter(|word| *word != "SET");
+        assert_eq!(
+            Vec::from_iter(first),
+            ["BEGIN", "DO", "DO", "CREATE", "CREATE", "INSERT", "DO"]
+        );
+        assert!(text.contains(&format!("LOCK TABLE ONLY {}", table.relation.name)));
+    }
+}

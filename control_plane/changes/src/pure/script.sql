@@ -1,0 +1,82 @@
+DECLARE
+    xids xid[] := '{{xids}}';
+    roots regclass[] := ARRAY[{roots}]::regclass[];
+    tables oid[] := roots::oid[]
+        || ARRAY(SELECT relid::oid FROM unnest(roots) root, pg_partition_tree(root));
+    moved text[] := '{}';
+    triggers text[] := '{}';
+    one record;
+    swaps boolean;
+    before bigint[];
+    written bigint[];
+BEGIN
+    {place}
+    IF NOT current_setting('track_counts')::boolean THEN
+        RAISE 'track_counts is off, so cascades could not be noticed: turn it on';
+    ELSIF current_setting('session_replication_role') = 'replica' THEN
+        RAISE 'session_replication_role is replica, so constraints would not be checked: reset it';
+    END IF;
+
+    -- Writers of these tables wait from here on. Readers do not.
+    LOCK TABLE {sources} IN EXCLUSIVE MODE;
+    FOR one IN SELECT ev_class::regclass AS name FROM pg_rewrite WHERE ev_class = ANY (tables) LOOP
+        RAISE '% has rewrite rules, which could write anything: drop them for this undo', one.name;
+    END LOOP;
+    {files}
+    IF moved <> '{}' AND NOT {force} THEN
+        RAISE 'since that commit, % has got other columns or new files, so its old values may mean '
+            'something else now. If they do not, as after VACUUM FULL, add --force',
+            (SELECT string_agg(DISTINCT name, ', ') FROM unnest(moved) name);
+    END IF;
+
+    -- A row is untouched only if that commit has written its present version.
+    CREATE TEMP TABLE varve_conflicts (name text, content text, what text) ON COMMIT DROP;
+    CREATE TEMP TABLE varve_undone (name text, inserted bigint, updated bigint, deleted bigint,
+        kept bigint) ON COMMIT DROP;
+    {checks}
+    IF EXISTS (SELECT FROM pg_temp.varve_conflicts) THEN
+        RAISE E'nothing was changed, since later work has touched % of these rows. {advice}\n%',
+            (SELECT count(*) FROM pg_temp.varve_conflicts),
+            (SELECT string_agg(format('  %s %s %s', name, to_json(left(content, 200)), what), E'\n')
+             FROM (SELECT * FROM pg_temp.varve_conflicts LIMIT 100) first);
+    END IF;
+
+    -- What triggers have written is among the rows. Constraints stay on.
+    SET CONSTRAINTS ALL IMMEDIATE;
+    FOR one IN SELECT tgrelid::regclass AS name, tgname, tgenabled FROM pg_trigger
+        WHERE tgrelid = ANY (tables) AND NOT tgisinternal AND tgconstraint = 0
+            AND tgenabled IN ('O', 'A')
+    LOOP
+        EXECUTE format('ALTER TABLE ONLY %s DISABLE TRIGGER %I', one.name, one.tgname);
+        triggers := triggers || format('ALTER TABLE ONLY %s ENABLE %s TRIGGER %I', one.name,
+            CASE one.tgenabled WHEN 'A' THEN 'ALWAYS' END, one.tgname);
+    END LOOP;
+
+    -- One statement writes all tables, so foreign keys are checked at its end. An UPDATE cannot
+    -- swap unique values, so a second attempt deletes and inserts such rows.
+    FOREACH swaps IN ARRAY ARRAY[false, true] LOOP
+        BEGIN
+            before := {counted};
+            -- Functions in constraints may count on the usual search_path.
+            PERFORM set_config('search_path', concat_ws(', ', 'pg_catalog',
+                nullif(nullif(current_setting('varve.search_path'), ''), '""')), true);
+            WITH {writes}
+            SELECT ARRAY[{order}] INTO written;
+            SET LOCAL search_path = pg_catalog, pg_temp;
+            written := {counted};
+            EXIT;
+        EXCEPTION WHEN unique_violation OR exclusion_violation THEN
+            IF swaps OR moved <> '{}' THEN RAISE; END IF;
+        END;
+    END LOOP;
+    IF ARRAY[written[1] - before[1], written[2] - before[2]] <> (SELECT
+        ARRAY[sum(inserted + updated), sum(deleted + updated)]::bigint[] FROM pg_temp.varve_undone)
+    THEN
+        RAISE 'nothing was changed, since a foreign key or a constraint trigger would have changed '
+            'further rows. Look for later rows that refer to those of this commit, and undo their '
+            'commits first';
+    END IF;
+
+    FOR one IN SELECT unnest(triggers) AS statement LOOP EXECUTE one.statement; END LOOP;
+    {sequences}
+END

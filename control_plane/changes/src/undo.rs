@@ -1,0 +1,281 @@
+//! Reverts a commit, or prints the SQL that does.
+//!
+//! # Crash story
+//! The script is one transaction of the branch's Postgres, so it has either happened or not. If the
+//! answer to its `COMMIT` is lost, the caller is told so, and nothing is repeated (hazard H-R9).
+
+use std::collections::BTreeSet;
+
+use futures::future::try_join;
+use types::Oid;
+use wire::client::{Client, Row};
+use wire::frame::WireError;
+use wire::http::{ApiError, ErrorCode};
+
+use crate::cluster::{Cluster, Login};
+use crate::diff::Across;
+use crate::output::Output;
+use crate::pure::event::{Counts, Event};
+use crate::pure::history::CommitName;
+use crate::pure::pairs::Pair;
+use crate::pure::relations::{Meaning, Table};
+use crate::pure::rows::{self, Change};
+use crate::pure::script::{RESULT, Script, Sequence, Target};
+use crate::view::{failed, log_in};
+
+/// SQLSTATE of a lock that was not granted in time.
+const LOCK_TIMEOUT: &str = "55P03";
+/// That of `RAISE`. The script's own errors say all that is needed.
+const RAISED: &str = "P0001";
+
+/// A request to revert a commit.
+pub struct Undo {
+    /// The full name of the branch that is to be changed.
+    pub branch: String,
+    /// The commit, which is in its history.
+    pub commit: CommitName,
+    /// Its database.
+    pub database: String,
+    /// In rows that were touched since, revert the columns that still have the commit's value.
+    pub merge: bool,
+    /// Even if a table has got other columns or new files since.
+    pub force: bool,
+    /// Who runs the script. Without that, it is only printed.
+    pub apply: Option<Login>,
+}
+
+fn refusal(message: String) -> ApiError {
+    ApiError::conflict(ErrorCode::UndoRefused, message)
+}
+
+/// Where the statements go.
+enum Sink<'a> {
+    Printed(&'a Output),
+    Applied(Client),
+}
+
+impl Sink<'_> {
+    async fn run(&mut self, sql: String) -> Result<Vec<Row>, ApiError> {
+        let outcome = match self {
+            _ if sql.is_empty() => return Ok(vec![]),
+            Sink::Printed(output) => return output.send(&Event::Sql(sql)).await.map(|()| vec![]),
+            Sink::Applied(client) => client.query(&sql).await,
+        };
+        outcome.map_err(|error| match error {
+            WireError::Server { code, message, .. } => refusal(match &code[..] {
+                RAISED => message,
+                LOCK_TIMEOUT => "nothing was changed, since other transactions have held locks on \
+                                 these tables for 10 s: 'varve top' shows them"
+                    .into(),
+                _ => format!("nothing was changed, since Postgres has refused: {message}"),
+            }),
+            error => {
+                let error = failed(error);
+                ApiError { message: format!("nothing was changed: {error}"), ..error }
+            }
+        })
+    }
+
+    async fn commit(mut self) -> Result<(), ApiError> {
+        let Sink::Applied(client) = &mut self else {
+            return self.run("COMMIT;\n".into()).await.map(drop);
+        };
+        client.query("COMMIT").await.map(drop).map_err(|error| {
+            let message = format!(
+                "the undo may or may not have committed, and 'varve commits' shows which: {error}"
+            );
+            ApiError::unavailable(ErrorCode::EndpointStartFailed, message)
+        })
+    }
+}
+
+impl Undo {
+    pub(crate) async fn run(&self, cluster: &dyn Cluster, output: &Output) -> Result<(), ApiError> {
+        let Undo { branch, commit, database, .. } = self;
+        let mut across = Across::open(cluster, branch, *commit, database, output).await?;
+        let pairs = across.pairs(|_| true).await?;
+        self.check(cluster, &across, &pairs).await?;
+        let sequences = restarted_sequences(&mut across).await?;
+        let mut script = Script::new(self.target(&mut across).await?);
+        let mut sink = match &self.apply {
+            Some(login) => {
+                let settings = [("statement_timeout", "0"), ("client_encoding", "UTF8")];
+                Sink::Applied(log_in(cluster, branch, login, database, &settings).await?)
+            }
+            None => Sink::Printed(output),
+        };
+
+        let changed = across.changed();
+        for (pair, table) in pairs.iter().filter_map(|pair| Some((pair, pair.new.as_ref()?))) {
+            let written = written_leaves(&across, table);
+            if written.is_empty() {
+                continue;
+            }
+            // Without a key, a row comes back only after all that are equal have been counted.
+            let must_count = table.details.key.is_empty() && has_lost_rows(&across, table);
+            let mut rows = across.sides.rows(pair, (!must_count).then_some(&changed)).await?;
+            let mut written = Some(written);
+            while let Some(Change { old, new, equal }) = rows.next().await? {
+                let head = written.take().map(|leaves| script.add_table(table, leaves));
+                let sides = [old, new].map(|line| line.as_deref().map(rows::values));
+                sink.run(head.unwrap_or_default() + &script.add_row(sides, equal)).await?;
+            }
+        }
+        if script.is_empty() {
+            return Err(refusal(format!("{commit} has changed no row of a table in '{database}'")));
+        }
+
+        output.begin("writing the rows, while other writers of these tables wait");
+        let result = sink.run(script.finish(&sequences) + RESULT).await?;
+        sink.commit().await?;
+        result.iter().for_each(|row| output.push(&Event::Counts(counts(row))));
+        Ok(())
+    }
+
+    async fn target(&self, across: &mut Across<'_>) -> Result<Target, ApiError> {
+        let Across { sides, info, commit, history, .. } = across;
+        let mut system_id = None;
+        if let Some(reader) = &mut sides.readers[1] {
+            system_id = reader.number("SELECT system_identifier FROM pg_control_system()").await?;
+        }
+        Ok(Target {
+            title: format!("the commit {} of {} on '{}'", info.commit, info.time, self.branch),
+            xids: commit.xids.clone(),
+            system_id: system_id.unwrap_or_default(),
+            timeline: history.stretches.last().map(|own| own.pg_timeline_id).unwrap_or_default(),
+            database: self.database.clone(),
+            merge: self.merge,
+            force: self.force,
+        })
+    }
+
+    /// Refuses a commit that has done more than change rows (hazards H-R8, H-R11 and H-R13).
+    async fn check(
+        &self,
+        cluster: &dyn Cluster,
+        across: &Across<'_>,
+        pairs: &[Pair],
+    ) -> Result<(), ApiError> {
+        let Undo { branch, commit, database, .. } = self;
+        let before = format!("varve branch create rescue --from {branch} --at \"before {commit}\"");
+        let by_hand = format!(
+            "'varve show {commit} --branch {branch}' shows its rows, and '{before}' makes a branch \
+             from before it"
+        );
+        let dropped =
+            pairs.iter().filter(|pair| pair.new.is_none()).filter_map(|pair| pair.old.as_ref());
+        let dropped = Vec::from_iter(dropped.map(|table| table.relation.name.as_str()));
+
+        if across.info.is_partial {
+            Err(refusal(format!(
+                "{commit} began in WAL that has expired, so its writes are not known. {by_hand}"
+            )))
+        } else if across.info.writes_large_objects {
+            Err(refusal(format!(
+                "{commit} has written large objects, which an undo cannot bring back. {by_hand}"
+            )))
+        } else if !dropped.is_empty() {
+            let tables = String::from_iter(
+                dropped.iter().map(|name| format!(" --table-and-children {}", in_shell(name))),
+            );
+            let tables = if across.history.major < types::Major::V16 {
+                tables.replace(" --table-and-children ", " -t ")
+            } else {
+                tables
+            };
+            let project =
+                branch.rsplit_once(':').map_or(String::new(), |(project, _)| format!("{project}:"));
+            Err(refusal(format!(
+                "{commit} has dropped {}, and an undo brings back only rows. These commands copy \
+                 it \
+                 from the past:\n  {}\n  pg_dump{tables} -d \"$(varve connection-string \
+                 {project}rescue \
+                 --database {database})\" | varve psql {branch} -d {database}\n  varve branch \
+                 delete \
+                 {project}rescue",
+                dropped.join(", "),
+                before.replace(" rescue ", &format!(" {project}rescue ")),
+                database = in_shell(database)
+            )))
+        } else if across.info.writes_catalogs && has_ddl(cluster, across, pairs, database).await? {
+            Err(refusal(format!(
+                "{commit} has changed the schema, and an undo reverts only rows. {by_hand}"
+            )))
+        } else {
+            Ok(())
+        }
+    }
+}
+
+fn in_shell(text: &str) -> String {
+    format!("'{}'", text.replace('\'', r"'\''"))
+}
+
+/// Whether a commit that has written system catalogs has left more behind than a `TRUNCATE` does.
+/// Temporary tables leave nothing, and neither does an undo.
+async fn has_ddl(
+    cluster: &dyn Cluster,
+    across: &Across<'_>,
+    pairs: &[Pair],
+    database: &str,
+) -> Result<bool, ApiError> {
+    let written = across
+        .sides
+        .relations()
+        .flat_map(|all| across.files().filter_map(|file| all.with_file(file)));
+    let catalogs = Vec::from_iter(written.filter(|own| own.meaning() == Meaning::Catalog));
+    let is_shared = catalogs
+        .iter()
+        .any(|own| own.file().is_some_and(|file| file.db == 0) && own.bare_name != "pg_shdepend");
+    // A rewrite may keep the type of a column, and still change what its values mean.
+    let is_rewrite = across.info.tables.iter().any(|table| table.replaced)
+        && catalogs.iter().any(|own| own.bare_name == "pg_attribute");
+    let shapes = |table: &Option<Table>| {
+        let leaves = table.iter().flat_map(|table| &table.leaves);
+        Vec::from_iter(leaves.map(|(leaf, details)| {
+            (leaf.oid, details.columns.iter().map(|own| own.number).collect::<Vec<_>>())
+        }))
+    };
+    if is_shared || is_rewrite || pairs.iter().any(|pair| shapes(&pair.old) != shapes(&pair.new)) {
+        return Ok(true);
+    }
+    let [old, new] =
+        across.sides.views.each_ref().map(|view| cluster.dump_schema(&view.name, database));
+    try_join(old, new).await.map(|(old, new)| old != new)
+}
+
+/// The leaves of `table` whose rows the commit may have changed.
+fn written_leaves(across: &Across<'_>, table: &Table) -> BTreeSet<Oid> {
+    let written = across
+        .sides
+        .relations()
+        .flat_map(|all| across.files().filter_map(|file| all.with_file(file)));
+    let written = BTreeSet::from_iter(written.map(|own| own.oid));
+    table.leaves.iter().map(|(own, _)| own.oid).filter(|oid| written.contains(oid)).collect()
+}
+
+fn has_lost_rows(across: &Across<'_>, table: &Table) -> bool {
+    let own = across.info.tables.iter().find(|own| own.table == table.relation.name);
+    own.is_none_or(|own| own.updates + own.deletes > 0 || own.replaced)
+}
+
+/// The sequences that `TRUNCATE … RESTART IDENTITY` has set back (hazard H-R11).
+async fn restarted_sequences(across: &mut Across<'_>) -> Result<Vec<Sequence>, ApiError> {
+    let Some(before) = &mut across.sides.readers[0] else { return Ok(vec![]) };
+    let dropped = across.commit.dropped.iter().filter_map(|file| before.relations.with_file(*file));
+    let names = Vec::from_iter(dropped.filter(|own| own.kind == 'S').map(|own| own.name.clone()));
+    let mut sequences = Vec::new();
+    for name in names {
+        let value =
+            before.number(&format!("SELECT last_value FROM {name} WHERE is_called")).await?;
+        sequences.extend(value.map(|value| Sequence { name, value }));
+    }
+    Ok(sequences)
+}
+
+/// A row of the script's result.
+fn counts(row: &Row) -> Counts {
+    let text = |at: usize| row.get(at).cloned().flatten().unwrap_or_default();
+    let [inserted, updated, deleted, kept] = [1, 2, 3, 4].map(|at| text(at).parse().unwrap_or(0));
+    Counts { table: text(0), inserted, updated, deleted, kept }
+}

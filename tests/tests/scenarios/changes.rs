@@ -1,0 +1,346 @@
+//! Commits, the rows that they have changed, their undo, and the search for one.
+
+use harness::source::Source;
+use harness::{Cluster, Hosts, in_own_network, postgres_tool};
+use serde_json::{Value, json};
+
+fn words(command: &str) -> Vec<&str> {
+    command.split(' ').collect()
+}
+
+/// What a command prints with `--json` under `key`.
+fn events(cluster: &Cluster, command: &str, key: &str) -> Vec<Value> {
+    let text = cluster.varve(&words(&format!("{command} --json")));
+    let lines = text.lines().map(|line| serde_json::from_str::<Value>(line).expect("JSON"));
+    lines.filter_map(|line| line.get(key).cloned()).collect()
+}
+
+/// Runs statements, and returns the name of their last commit.
+fn commit_on(cluster: &Cluster, branch: &str, sql: &str) -> String {
+    let since = cluster.varve(&["lsn", branch]);
+    cluster.sql(branch, sql);
+    let all = events(cluster, &format!("commits --branch {branch} --since {since}"), "commit");
+    all.last().and_then(|last| last["commit"].as_str()).expect("a commit").into()
+}
+
+fn commit(cluster: &Cluster, sql: &str) -> String {
+    commit_on(cluster, "main", sql)
+}
+
+fn undo(cluster: &Cluster, commit: &str) -> String {
+    cluster.varve(&words(&format!("undo --apply --branch main {commit}")))
+}
+
+#[track_caller]
+fn is_refused(cluster: &Cluster, command: &str, reason: &str) {
+    let (_, message) = cluster.refused(&words(command));
+    assert!(message.contains(reason), "{message}");
+}
+
+#[track_caller]
+fn is_not_undone(cluster: &Cluster, commit: &str, reason: &str) {
+    is_refused(cluster, &format!("undo --apply --branch main {commit}"), reason);
+}
+
+fn rows(cluster: &Cluster, table: &str) -> String {
+    cluster.sql("main", &format!("SELECT string_agg(t::text, ' ' ORDER BY t::text) FROM {table} t"))
+}
+
+/// The lines of a diff, after they were compared with those of `--full`.
+fn diff(cluster: &Cluster, sides: &str) -> Vec<String> {
+    let [fast, full] = ["", " --full"]
+        .map(|option| cluster.varve(&words(&format!("branch diff --rows {sides}{option}"))));
+    assert_eq!(fast, full);
+    let lines = fast.lines().filter(|line| !line.is_empty());
+    lines.map(|line| Vec::from_iter(line.split_whitespace()).join(" ")).collect()
+}
+
+/// Hazards H-R1, H-R6, H-R7, H-R14, H-R15 and H-R16.
+#[test]
+fn a_diff_has_the_rows_of_what_has_committed_and_of_what_has_changed_its_meaning() {
+    let cluster = Cluster::start(&[]);
+    cluster.varve(&["config", "set", "max_prepared_transactions", "2"]);
+    cluster.varve(&["endpoint", "restart"]);
+    cluster.sql(
+        "main",
+        "CREATE TABLE big (id int PRIMARY KEY, v text);
+         INSERT INTO big SELECT n, 'a' FROM generate_series(1, 100000) n;
+         CREATE TYPE mood AS ENUM ('sad'); CREATE TABLE moods AS SELECT ARRAY[mood 'sad'] AS m;
+         CREATE TABLE parts (id int PRIMARY KEY) PARTITION BY LIST (id);
+         CREATE TABLE one PARTITION OF parts FOR VALUES IN (1); INSERT INTO parts VALUES (1);
+         CREATE TABLE locked (); CREATE UNLOGGED TABLE loose ()",
+    );
+    cluster.sql(
+        "main",
+        "BEGIN; LOCK locked; SAVEPOINT s; UPDATE big SET v = 'early' WHERE id = 5; SAVEPOINT t;
+         DELETE FROM big WHERE id = 60000; ROLLBACK TO t; PREPARE TRANSACTION 'p'",
+    );
+    cluster.sql("main", "SELECT pg_switch_wal(); CHECKPOINT; SELECT pg_switch_wal()");
+    cluster.varve(&["branch", "create", "old"]);
+    let prepared = commit(&cluster, "COMMIT PREPARED 'p'");
+    assert!(cluster.varve(&["show", &prepared]).contains("a → early"));
+    let said = cluster.output(&words("branch diff --rows old main")).stderr;
+    assert_eq!(
+        String::from_utf8_lossy(&said),
+        "varve: left out: the unlogged table public.loose\n"
+    );
+
+    cluster.sql(
+        "main",
+        "ALTER TYPE mood RENAME VALUE 'sad' TO 'glad'; ALTER TABLE parts DETACH PARTITION one;
+         ALTER TABLE big ADD w int DEFAULT 7; UPDATE big SET w = 8 WHERE id = 9",
+    );
+    let expected = "public.big|(the column w is new, and counts as '7' before)|id v w|\
+        ~ 5 a → early 7|~ 9 a 7 → 8|public.moods|m|- {sad}|+ {glad}|\
+        public.one|(the table is new)|id|+ 1|public.parts|id|- 1";
+    assert_eq!(diff(&cluster, "old main").join("|"), expected);
+
+    // Siblings give the same numbers to their next tables.
+    for name in ["cats", "dogs"] {
+        cluster.varve(&["branch", "create", name]);
+        cluster.sql(name, &format!("CREATE TABLE pets AS SELECT text '{name}' AS name"));
+    }
+    assert_eq!(diff(&cluster, "cats dogs"), ["public.pets", "name", "- cats", "+ dogs"]);
+    let sql = cluster.varve(&words("branch diff --rows cats dogs --format sql"));
+    assert_eq!(cluster.sql("cats", &format!("{sql} TABLE pets")), "dogs");
+
+    commit(&cluster, "UPDATE moods SET m = m; UPDATE moods SET m = m");
+    let replacing = commit(&cluster, "TRUNCATE moods");
+    cluster.sql("main", "DROP TABLE moods");
+    let listed = cluster.varve(&words("commits --table moods"));
+    let listed =
+        Vec::from_iter(listed.lines().skip(1).filter_map(|line| line.split("moods: ").nth(1)));
+    let writes = Vec::from_iter(listed.iter().filter_map(|rest| rest.split(';').next()));
+    assert_eq!(writes, ["1 insert", "2 updates", "replaced", "dropped"]);
+    assert_eq!(cluster.sql_at("main", &format!("before {replacing}"), "TABLE moods"), "{glad}");
+    for (command, reason) in [
+        ("commits --table mods", "no table 'mods'"),
+        ("show 1-01000033", "no commit 1-01000033"),
+        (&format!("show {replacing} --branch old"), "has no commit"),
+        ("branch diff --rows old main --table one --database nope", "no database 'nope'"),
+    ] {
+        is_refused(&cluster, command, reason);
+    }
+    assert!(
+        !cluster.json(&["status"])["processes"].to_string().contains("past-"),
+        "no view is left"
+    );
+}
+
+/// Hazards H-R2, H-R3 and H-R9.
+#[test]
+fn an_undo_keeps_all_later_work_or_changes_nothing() {
+    let cluster = Cluster::start(&[]);
+    cluster.sql(
+        "main",
+        "CREATE TABLE buyers (id int PRIMARY KEY, locked bool, name text);
+         CREATE TABLE orders (buyer int REFERENCES buyers ON DELETE CASCADE);
+         CREATE TABLE audit (what text);
+         CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql
+             AS 'BEGIN INSERT INTO public.audit VALUES (tg_op); RETURN NULL; END';
+         INSERT INTO buyers VALUES (1, false, 'a'), (2, false, 'b');
+         INSERT INTO orders VALUES (1), (1);
+         CREATE TRIGGER note AFTER INSERT OR DELETE ON orders FOR EACH ROW EXECUTE FUNCTION note();
+         ALTER TABLE orders ENABLE ALWAYS TRIGGER note",
+    );
+    let cascade = commit(&cluster, "DELETE FROM buyers WHERE id = 1");
+    undo(&cluster, &cascade);
+    assert_eq!(["orders", "audit"].map(|table| rows(&cluster, table)), ["(1) (1)", ""]);
+    assert_eq!(cluster.sql("main", "SELECT tgenabled FROM pg_trigger WHERE tgname = 'note'"), "A");
+    is_not_undone(&cluster, &cascade, "exists 2 times, and not 0");
+
+    let arrival = commit(&cluster, "INSERT INTO buyers VALUES (3, false, 'c')");
+    cluster.sql("main", "INSERT INTO orders VALUES (3)");
+    is_not_undone(&cluster, &arrival, "further rows");
+
+    let lock = commit(&cluster, "UPDATE buyers SET locked = true");
+    cluster.sql("main", "UPDATE buyers SET locked = true WHERE id = 1");
+    is_not_undone(&cluster, &lock, "\"(1)\" was written");
+    cluster.sql(
+        "main",
+        "UPDATE buyers SET name = 'x' WHERE id = 2; UPDATE buyers SET locked = NULL WHERE id = 3",
+    );
+    let script = cluster.varve(&["undo", &lock, "--merge"]);
+    cluster.varve(&["branch", "create", "child"]);
+    assert!(cluster.refused(&["psql", "child", "-c", &script]).1.contains("another branch"));
+    assert_eq!(cluster.refused(&["undo", &lock, "--apply"]).0, 2);
+    let merged = commit(&cluster, &script);
+    assert_eq!(rows(&cluster, "buyers"), "(1,f,a) (2,f,x) (3,,c)");
+    undo(&cluster, &merged);
+    assert_eq!(rows(&cluster, "buyers"), "(1,t,a) (2,t,x) (3,,c)");
+}
+
+/// Hazards H-R8, H-R10, H-R11 and H-R12.
+#[test]
+fn an_undo_brings_back_each_value_and_refuses_what_is_not_rows() {
+    let cluster = Cluster::start(&[]);
+    cluster.sql(
+        "main",
+        r#"CREATE TABLE "o'd $undo$" (id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+             twice int GENERATED ALWAYS AS (id * 2) STORED, place int UNIQUE, f float8, d date,
+             i interval, a int[], j json, b bytea, t text, serial int GENERATED ALWAYS AS IDENTITY);
+         CREATE VIEW odd AS TABLE "o'd $undo$";
+         INSERT INTO odd (place, f, d, i, a, j, b, t) SELECT n, 0.1::float8 + 0.2, '2020-02-03',
+             '-1 day +1 hour', '[3:3]={1}', 'null', '\x00', E'\\N\t$undo$''ü\x1b'
+             FROM generate_series(1, 2) n;
+         ALTER DATABASE postgres SET extra_float_digits = -3;
+         ALTER DATABASE postgres SET DateStyle = 'SQL, DMY';
+         ALTER DATABASE postgres SET IntervalStyle = sql_standard;
+         CREATE TABLE prices (id int PRIMARY KEY, price int); INSERT INTO prices VALUES (1, 5)"#,
+    );
+    let all = || cluster.sql("main", "SET extra_float_digits = 3; SELECT odd FROM odd ORDER BY id");
+    let before = all();
+    for sql in [
+        "UPDATE odd SET f = 0, d = NULL, i = '0', a = '{}', j = NULL, b = '', t = ''",
+        "UPDATE odd SET place = place + 2; UPDATE odd SET place = 5 - place",
+        r#"UPDATE "o'd $undo$" SET serial = DEFAULT"#,
+        r#"TRUNCATE "o'd $undo$" RESTART IDENTITY"#,
+    ] {
+        undo(&cluster, &commit(&cluster, sql));
+        assert_eq!(all(), before, "{sql}");
+    }
+    cluster.sql("main", "INSERT INTO odd DEFAULT VALUES");
+
+    let raise = commit(&cluster, "UPDATE prices SET price = 7");
+    let rewrite = commit(&cluster, "ALTER TABLE prices ALTER price TYPE int USING price * 100");
+    is_not_undone(&cluster, &raise, "--force");
+    is_not_undone(&cluster, &rewrite, "changed the schema");
+    let raise = commit(&cluster, "UPDATE prices SET price = 800");
+    cluster.sql("main", "VACUUM FULL prices");
+    undo(&cluster, &format!("{raise} --force"));
+    is_not_undone(&cluster, &commit(&cluster, "SELECT lo_from_bytea(0, 'x')"), "large objects");
+
+    let (_, advice) = cluster.refused(&["undo", &commit(&cluster, "DROP TABLE prices")]);
+    let commands = Vec::from_iter(advice.lines().skip(1)).join(" &&\n");
+    let programs =
+        [harness::varve_binary().with_file_name(""), harness::postgres_dir().join("bin")];
+    let mut shell = std::process::Command::new("/bin/bash");
+    shell.args(["-c", &commands]).env("VARVE_DIR", &cluster.dir);
+    let output = shell.env("PATH", std::env::join_paths(programs).unwrap()).output().unwrap();
+    assert!(output.status.success(), "{commands}: {output:?}");
+    assert_eq!(rows(&cluster, "prices"), "(1,700)");
+}
+
+/// Hazards H-R4 and H-R5.
+#[test]
+fn no_code_of_an_owner_runs_as_a_superuser_and_no_key_sees_what_is_masked() {
+    let cluster = Cluster::start(&[]);
+    cluster.expect_errors(&["row-level security"]);
+    cluster.varve(&["project", "create", "shop"]);
+    cluster.sql(
+        "shop:main",
+        "CREATE FUNCTION trap() RETURNS int IMMUTABLE LANGUAGE plpgsql AS $$BEGIN
+             IF (SELECT rolsuper FROM pg_catalog.pg_roles WHERE rolname = session_user) THEN
+                 RAISE 'as a superuser'; END IF; RETURN 1; END$$;
+         CREATE TABLE users (id int PRIMARY KEY CHECK (id >= trap()), name text);
+         CREATE INDEX ON users ((id + trap())); INSERT INTO users VALUES (1, 'planted')",
+    );
+    let rename = commit_on(&cluster, "shop:main", "UPDATE users SET name = 'planted again'");
+    let apply = format!("undo {rename} --apply --branch shop:main");
+    cluster
+        .sql("shop:main", "ALTER TABLE users ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY");
+    is_refused(&cluster, &apply, "row-level security");
+    cluster.sql("shop:main", "ALTER TABLE users DISABLE ROW LEVEL SECURITY");
+    let mut as_superuser = cluster.command(&words(&format!("{apply} --role varve_compute")));
+    assert!(!as_superuser.env("PGPASSWORD", "any").output().unwrap().status.success());
+    cluster.varve(&words(&apply));
+    cluster.varve(&words("snapshot create real --from shop:main"));
+
+    let script = cluster.dir.with_file_name("script.sql").display().to_string();
+    std::fs::write(&script, "UPDATE users SET name = 'masked'").unwrap();
+    cluster.varve(&["project", "script", "shop", &script]);
+    let api =
+        cluster.api("/v1/projects/shop/branches", &["ci", "--project", "shop", "--own-branches"]);
+    api.call("POST ", json!({ "name": "dev" }));
+    let start = cluster.varve(&["lsn", "shop:dev"]);
+    is_refused(&cluster, "commits --branch shop:dev", "first start");
+    cluster.varve(&["endpoint", "start", "shop:dev"]);
+    let own = commit_on(&cluster, "shop:dev", "DELETE FROM users");
+    for (request, body, status) in [
+        ("GET /dev/commits".to_owned(), Value::Null, 200),
+        (format!("GET /dev/commits/{own}"), Value::Null, 200),
+        (format!("GET /dev/commits/{rename}"), Value::Null, 400),
+        (format!("GET /main/commits/{rename}"), Value::Null, 403),
+        (format!("POST /dev/commits/{rename}/undo"), json!({}), 400),
+        ("GET /dev/diff/rows?base=main&unmasked=true".into(), Value::Null, 403),
+        ("GET /dev/diff/rows?base=dev&base_at=@real&unmasked=true".into(), Value::Null, 403),
+        (format!("GET /dev/diff/rows?base=dev&base_at={start}"), Value::Null, 400),
+        ("POST /dev/bisect".into(), json!({ "sql": "TABLE users", "from": "@real" }), 200),
+    ] {
+        let answer = api.send_for_text(&request, body).unwrap();
+        assert!(answer.0 == status && !answer.1.contains("planted"), "{request}: {answer:?}");
+    }
+    is_refused(&cluster, "branch diff --rows shop:main dev", "--unmasked");
+    assert!(diff(&cluster, "shop:main dev --unmasked").contains(&"- 1 planted".into()));
+}
+
+/// Hazard H-R17.
+#[test]
+fn a_search_finds_the_commit_that_has_changed_an_answer() {
+    let cluster = Cluster::start(&[]);
+    cluster.varve(&["snapshot", "create", "empty"]);
+    cluster.sql("main", "CREATE TABLE t (v int)");
+    let commits =
+        [1, 2, 3].map(|value| commit(&cluster, &format!("INSERT INTO t VALUES ({value})")));
+    let bisect = |from: &'static str, sql: &'static str| ["bisect", "--from", from, "-c", sql];
+    let found = cluster.varve(&bisect("@empty", "SELECT count(*) > 1 FROM t"));
+    assert!(found.contains("does not exist") && found.ends_with("After:\n  f"), "{found}");
+    let query = "SELECT count(*) > 1 FROM pg_class, LATERAL query_to_xml(format('TABLE %I', \
+        relname), \
+                 false, false, '') x, unnest(xpath('//v', x)) WHERE relname = 't'";
+    assert!(cluster.varve(&bisect("1h", query)).contains(&commits[1]));
+    for (sql, reason) in [("SELECT 1", "same answer"), ("SELECT random()", "two answers")] {
+        assert!(cluster.refused(&bisect("1h", sql)).1.contains(reason), "{sql}");
+    }
+    let slow = [&bisect("1h", "SELECT pg_sleep(9)")[..], &["--timeout", "1s"]].concat();
+    assert!(cluster.refused(&slow).1.contains("--timeout"));
+}
+
+/// Hazard H-R13.
+#[test]
+fn without_its_wal_a_diff_reads_all_rows_and_an_undo_is_refused() {
+    let cluster = Cluster::start(&[]);
+    cluster.sql("main", "CREATE TABLE t (v int)");
+    cluster.varve(&["branch", "create", "old"]);
+    let insert = commit(&cluster, "INSERT INTO t VALUES (1)");
+    cluster.varve(&["history", "1s"]);
+    harness::eventually("the WAL has expired", || {
+        cluster.sql("main", "CREATE TABLE u (); DROP TABLE u; SELECT pg_switch_wal()");
+        String::from_utf8_lossy(&cluster.output(&words("branch diff --rows old main")).stderr)
+            .contains("all tables are read whole")
+    });
+    assert_eq!(diff(&cluster, "old main"), ["public.t", "v", "+ 1"]);
+    is_not_undone(&cluster, &insert, "too long ago");
+}
+
+#[test]
+fn the_undo_for_a_followed_source_is_only_printed_and_runs_there() {
+    let source = Source::new("");
+    let cluster = source.follow();
+    let before = source.sql("SELECT string_agg(t::text, ' ') FROM t");
+    source.sql("DELETE FROM t");
+    let listed = events(&cluster, "commits --project prod --database app --table t", "commit");
+    let undo = format!(
+        "undo {} --branch prod:main --database app",
+        listed[listed.len() - 1]["commit"].as_str().unwrap()
+    );
+    is_refused(&cluster, &format!("{undo} --apply"), "never writes");
+    postgres_tool("psql", &[&source.url_of("admin", "app"), "-Xqc", &cluster.varve(&words(&undo))]);
+    assert_eq!(source.sql("SELECT string_agg(t::text, ' ') FROM t"), before);
+}
+
+#[test]
+fn a_commit_is_found_and_undone_from_any_host() {
+    in_own_network(async {
+        let hosts = Hosts::start_with_folder(3);
+        hosts.varve(
+            1,
+            &["psql", "-c", "CREATE TABLE t AS SELECT 1 AS v", "-c", "UPDATE t SET v = 2"],
+        );
+        let listed = hosts.varve(2, &["commits", "--table", "t"]);
+        let commit = listed.lines().last().and_then(|line| line.split(' ').next()).unwrap();
+        // The three endpoints are spread, so the node in control reaches some on other hosts.
+        hosts.varve(3, &["undo", commit, "--apply", "--branch", "main"]);
+        assert_eq!(hosts.varve(1, &["psql", "-XAtc", "TABLE t"]), "1");
+    });
+}
