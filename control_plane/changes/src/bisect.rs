@@ -90,7 +90,7 @@ impl Bisect {
             let mut left = &candidates.items[..];
             while let Some(middle) = left.get(left.len() / 2) {
                 output.begin(format!(
-                    "{} commits are left to search",
+                    "commits that are left to search: {}",
                     left.len() as u64 * candidates.stride
                 ));
                 let answer = self.ask(cluster, middle.end, 1).await?;

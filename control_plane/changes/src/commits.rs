@@ -249,8 +249,7 @@ impl Commits {
 pub fn no_table(table: &str, database: &str) -> ApiError {
     let message = format!(
         "there is no table '{table}' in the database '{database}'. Its name counts as it is \
-         stored, \
-         and --database names another database"
+         stored, and --database names another database"
     );
     ApiError::not_found(ErrorCode::NotFound, message)
 }

@@ -34,5 +34,5 @@ pub use job::{Job, run};
 pub use log::is_commit;
 pub use pure::event::{Answer, CommitInfo, Counts, Event, Found, TableWrites};
 pub use pure::history::{CommitName, History};
-pub use pure::print::{Format, Printer, shown};
+pub use pure::print::{Format, Printer, shown, shown_name};
 pub use undo::Undo;

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use futures::future::try_join;
-use types::Oid;
+use types::{Major, Oid};
 use wire::client::{Client, Row};
 use wire::frame::WireError;
 use wire::http::{ApiError, ErrorCode};
@@ -15,7 +15,7 @@ use wire::http::{ApiError, ErrorCode};
 use crate::cluster::{Cluster, Login};
 use crate::diff::Across;
 use crate::output::Output;
-use crate::pure::event::{Counts, Event};
+use crate::pure::event::{Counts, Event, TableWrites};
 use crate::pure::history::CommitName;
 use crate::pure::pairs::Pair;
 use crate::pure::relations::{Meaning, Table};
@@ -94,7 +94,7 @@ impl Undo {
         let Undo { branch, commit, database, .. } = self;
         let mut across = Across::open(cluster, branch, *commit, database, output).await?;
         let pairs = across.pairs(|_| true).await?;
-        self.check(cluster, &across, &pairs).await?;
+        self.check(cluster, &mut across, &pairs).await?;
         let sequences = restarted_sequences(&mut across).await?;
         let mut script = Script::new(self.target(&mut across).await?);
         let mut sink = match &self.apply {
@@ -120,6 +120,10 @@ impl Undo {
                 let sides = [old, new].map(|line| line.as_deref().map(rows::values));
                 sink.run(head.unwrap_or_default() + &script.add_row(sides, equal)).await?;
             }
+            let writes = writes_of(&across, table).map_or(0, |own| own.inserts + own.updates);
+            if written.is_none() && script.may_lack_rows(writes) {
+                script.expect_written(count_written(&mut across, &table.source(), "true").await?);
+            }
         }
         if script.is_empty() {
             return Err(refusal(format!("{commit} has changed no row of a table in '{database}'")));
@@ -135,15 +139,17 @@ impl Undo {
     async fn target(&self, across: &mut Across<'_>) -> Result<Target, ApiError> {
         let Across { sides, info, commit, history, .. } = across;
         let mut system_id = None;
+        let mut database = 0;
         if let Some(reader) = &mut sides.readers[1] {
             system_id = reader.number("SELECT system_identifier FROM pg_control_system()").await?;
+            database = reader.relations.database();
         }
         Ok(Target {
             title: format!("the commit {} of {} on '{}'", info.commit, info.time, self.branch),
             xids: commit.xids.clone(),
             system_id: system_id.unwrap_or_default(),
             timeline: history.stretches.last().map(|own| own.pg_timeline_id).unwrap_or_default(),
-            database: self.database.clone(),
+            database,
             merge: self.merge,
             force: self.force,
         })
@@ -153,7 +159,7 @@ impl Undo {
     async fn check(
         &self,
         cluster: &dyn Cluster,
-        across: &Across<'_>,
+        across: &mut Across<'_>,
         pairs: &[Pair],
     ) -> Result<(), ApiError> {
         let Undo { branch, commit, database, .. } = self;
@@ -175,27 +181,16 @@ impl Undo {
                 "{commit} has written large objects, which an undo cannot bring back. {by_hand}"
             )))
         } else if !dropped.is_empty() {
-            let tables = String::from_iter(
-                dropped.iter().map(|name| format!(" --table-and-children {}", in_shell(name))),
-            );
-            let tables = if across.history.major < types::Major::V16 {
-                tables.replace(" --table-and-children ", " -t ")
-            } else {
-                tables
-            };
-            let project =
-                branch.rsplit_once(':').map_or(String::new(), |(project, _)| format!("{project}:"));
             Err(refusal(format!(
                 "{commit} has dropped {}, and an undo brings back only rows. These commands copy \
-                 it \
-                 from the past:\n  {}\n  pg_dump{tables} -d \"$(varve connection-string \
-                 {project}rescue \
-                 --database {database})\" | varve psql {branch} -d {database}\n  varve branch \
-                 delete \
-                 {project}rescue",
+                 it from the past:\n{}",
                 dropped.join(", "),
-                before.replace(" rescue ", &format!(" {project}rescue ")),
-                database = in_shell(database)
+                rescue(self, &dropped, across.history.major)
+            )))
+        } else if let Some(partition) = partition_without_wal(across) {
+            Err(refusal(format!(
+                "{commit} may have moved rows to or from {partition}, whose writes are not \
+                 known. {by_hand}"
             )))
         } else if across.info.writes_catalogs && has_ddl(cluster, across, pairs, database).await? {
             Err(refusal(format!(
@@ -215,7 +210,7 @@ fn in_shell(text: &str) -> String {
 /// Temporary tables leave nothing, and neither does an undo.
 async fn has_ddl(
     cluster: &dyn Cluster,
-    across: &Across<'_>,
+    across: &mut Across<'_>,
     pairs: &[Pair],
     database: &str,
 ) -> Result<bool, ApiError> {
@@ -227,16 +222,29 @@ async fn has_ddl(
     let is_shared = catalogs
         .iter()
         .any(|own| own.file().is_some_and(|file| file.db == 0) && own.bare_name != "pg_shdepend");
+    // The dumps lack the indexes and statistics with expressions.
+    let has_statistics = catalogs.iter().any(|own| own.bare_name == "pg_statistic_ext");
+    let names = across
+        .sides
+        .relations()
+        .map(|all| Vec::from_iter(all.all().map(|own| (own.oid, &own.name))));
+    let has_other_relations = BTreeSet::from_iter(names).len() > 1;
     // A rewrite may keep the type of a column, and still change what its values mean.
+    let lasting = "attrelid IN (SELECT oid FROM pg_class WHERE relpersistence <> 't')";
     let is_rewrite = across.info.tables.iter().any(|table| table.replaced)
-        && catalogs.iter().any(|own| own.bare_name == "pg_attribute");
+        && count_written(across, "pg_attribute", lasting).await? != Some(0);
     let shapes = |table: &Option<Table>| {
         let leaves = table.iter().flat_map(|table| &table.leaves);
         Vec::from_iter(leaves.map(|(leaf, details)| {
             (leaf.oid, details.columns.iter().map(|own| own.number).collect::<Vec<_>>())
         }))
     };
-    if is_shared || is_rewrite || pairs.iter().any(|pair| shapes(&pair.old) != shapes(&pair.new)) {
+    if is_shared
+        || has_statistics
+        || has_other_relations
+        || is_rewrite
+        || pairs.iter().any(|pair| shapes(&pair.old) != shapes(&pair.new))
+    {
         return Ok(true);
     }
     let [old, new] =
@@ -255,8 +263,49 @@ fn written_leaves(across: &Across<'_>, table: &Table) -> BTreeSet<Oid> {
 }
 
 fn has_lost_rows(across: &Across<'_>, table: &Table) -> bool {
-    let own = across.info.tables.iter().find(|own| own.table == table.relation.name);
-    own.is_none_or(|own| own.updates + own.deletes > 0 || own.replaced)
+    writes_of(across, table).is_none_or(|own| own.updates + own.deletes > 0 || own.replaced)
+}
+
+fn writes_of<'a>(across: &'a Across<'_>, table: &Table) -> Option<&'a TableWrites> {
+    across.info.tables.iter().find(|own| own.table == table.relation.name)
+}
+
+/// How many rows of a `source` that meet a `condition` are as the commit has written them.
+async fn count_written(
+    across: &mut Across<'_>,
+    source: &str,
+    condition: &str,
+) -> Result<Option<i64>, ApiError> {
+    let Some(after) = &mut across.sides.readers[1] else { return Ok(None) };
+    let xids = Vec::from_iter(across.commit.xids.iter().map(ToString::to_string)).join(",");
+    let written = format!("xmin = ANY ('{{{xids}}}')");
+    after.number(&format!("SELECT count(*) FROM {source} WHERE {written} AND {condition}")).await
+}
+
+/// A partition whose writes leave no trace in the WAL, of a table that the commit has written. Rows
+/// may have moved there.
+fn partition_without_wal(across: &Across<'_>) -> Option<String> {
+    let all = across.sides.relations().next_back()?;
+    let is_written = |name: &String| across.info.tables.iter().any(|own| own.table == *name);
+    let mut partitions =
+        all.all().filter(|own| own.parent.is_some() && is_written(&all.root(own).name));
+    partitions.find_map(|own| Some(format!("the {} {}", own.left_out_as()?, own.name)))
+}
+
+/// The commands that copy tables from before a commit.
+fn rescue(undo: &Undo, tables: &[&str], major: Major) -> String {
+    let Undo { branch, commit, database, .. } = undo;
+    let option = if major < Major::V16 { "-t" } else { "--table-and-children" };
+    let tables =
+        String::from_iter(tables.iter().map(|name| format!(" {option} {}", in_shell(name))));
+    let past = branch.rsplit_once(':').map_or("rescue".into(), |own| format!("{}:rescue", own.0));
+    let database = in_shell(database);
+    let source = format!("\"$(varve connection-string {past} --database {database})\"");
+    format!(
+        "  varve branch create {past} --from {branch} --at \"before {commit}\"
+  pg_dump{tables} -d {source} | varve psql {branch} -d {database}
+  varve branch delete {past}"
+    )
 }
 
 /// The sequences that `TRUNCATE … RESTART IDENTITY` has set back (hazard H-R11).

@@ -22,18 +22,27 @@ const FOR_ALL: [(&str, &str); 5] = [
     ("client_connection_check_interval", "1s"),
 ];
 /// Blocks are read by their numbers (hazard H-R14), and no row is hidden (hazard H-R4).
-const FOR_READING: [(&str, &str); 10] = [
+const FOR_READING: [(&str, &str); 11] = [
     ("search_path", "pg_catalog,pg_temp"),
     ("row_security", "off"),
     ("default_transaction_read_only", "on"),
     ("default_transaction_isolation", "read committed"),
     ("statement_timeout", "0"),
+    ("constraint_exclusion", "off"),
     ("enable_seqscan", "on"),
     ("enable_tidscan", "on"),
     ("max_parallel_workers_per_gather", "0"),
     ("work_mem", "32MB"),
     ("jit", "off"),
 ];
+/// Older majors would refuse a login that names this setting.
+const NO_TRANSACTION_TIMEOUT: &str = "SELECT pg_catalog.set_config(name, '0', false) \
+    FROM pg_catalog.pg_settings WHERE name OPERATOR(pg_catalog.=) 'transaction_timeout'";
+/// The planner evaluates the expressions of indexes and statistics, whose functions may count on
+/// another `search_path`. No reader needs them.
+const HIDE_EXPRESSIONS: &str = "UPDATE pg_index SET indisvalid = false
+    WHERE indexrelid >= 16384 AND (indexprs IS NOT NULL OR indpred IS NOT NULL);
+    DELETE FROM pg_statistic_ext WHERE stxexprs IS NOT NULL";
 const PREPARED: &str =
     "SELECT database, format('ROLLBACK PREPARED %L', gid) FROM pg_prepared_xacts";
 
@@ -84,7 +93,10 @@ pub async fn log_in(
     };
     let own = [("user", login.role.as_str()), ("database", database)];
     let parameters = [&own[..], &FOR_ALL, settings].concat();
-    Client::start_up_with(cluster.connect(branch).await?, &parameters, answer).await.map_err(failed)
+    let stream = cluster.connect(branch).await?;
+    let mut client = Client::start_up_with(stream, &parameters, answer).await.map_err(failed)?;
+    client.query(NO_TRANSACTION_TIMEOUT).await.map_err(failed)?;
+    Ok(client)
 }
 
 /// A temporary branch. The cluster deletes it when the work ends, at the latest.
@@ -155,6 +167,8 @@ impl<'a> View<'a> {
             Err(error) if error.code == ErrorCode::DatabaseNotFound => return Ok(None),
             client => client?,
         };
+        let statements = vec![writable(), HIDE_EXPRESSIONS.into()];
+        self.cluster.administer(&self.name, Some(database), statements).await?;
         let relations = objects(&mut client, RELATIONS).await?.into_iter().collect();
         Ok(Some(Reader { client, relations }))
     }

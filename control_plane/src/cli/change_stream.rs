@@ -3,7 +3,7 @@
 use std::io::Write as _;
 
 use anyhow::{Context as _, bail};
-use changes::{CommitInfo, Counts, Event, Format, Printer, shown};
+use changes::{CommitInfo, Counts, Event, Format, Printer, shown_name};
 use clap::{Args, ValueEnum};
 use jiff::tz::TimeZone;
 use node::processes::api_client::CallError;
@@ -137,7 +137,7 @@ impl Rows {
 pub fn print_counts(all: &[Counts]) -> anyhow::Result<()> {
     let row = |Counts { table, inserted, updated, deleted, .. }: &Counts| {
         let numbers = [inserted, updated, deleted].map(u64::to_string);
-        [shown(Some(table)).into_owned()].into_iter().chain(numbers).collect()
+        [shown_name(table).into_owned()].into_iter().chain(numbers).collect()
     };
     print_table(&["TABLE", "INSERTED", "UPDATED", "DELETED"], &Vec::from_iter(all.iter().map(row)))
 }
@@ -156,7 +156,7 @@ pub fn commit_in_words(commit: &CommitInfo) -> String {
         );
         words.extend(own.dropped.then(|| "dropped".into()));
         let words = if words.is_empty() { "created".into() } else { words.join(", ") };
-        parts.push(format!("{}: {words}", shown(Some(&own.table))));
+        parts.push(format!("{}: {words}", shown_name(&own.table)));
     }
     for (has, what) in [
         (commit.writes_catalogs, "system catalogs"),

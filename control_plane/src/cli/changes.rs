@@ -1,6 +1,6 @@
 //! `varve commits`, `varve show`, `varve undo` and `varve bisect`
 
-use ::changes::{Answer, CommitName, Event, Found, shown};
+use ::changes::{Answer, CommitName, Event, Found, shown, shown_name};
 use anyhow::ensure;
 use catalog::MAIN;
 use clap::Args;
@@ -213,7 +213,7 @@ impl Undo {
 
         print_counts(&all)?;
         for counts in all.iter().filter(|counts| counts.kept > 0) {
-            let table = shown(Some(&counts.table));
+            let table = shown_name(&counts.table);
             warn(format_args!(
                 "{} rows of {table} keep what later work has made of them",
                 counts.kept

@@ -221,6 +221,45 @@ fn an_undo_brings_back_each_value_and_refuses_what_is_not_rows() {
     assert_eq!(rows(&cluster, "prices"), "(1,700)");
 }
 
+/// Hazards H-R3, H-R8 and H-R11.
+#[test]
+fn an_undo_works_with_the_functions_types_and_triggers_that_schemas_have() {
+    let cluster = Cluster::start(&[]);
+    cluster.sql(
+        "main",
+        "CREATE FUNCTION helper(text) RETURNS text IMMUTABLE LANGUAGE sql AS 'SELECT lower($1)';
+         CREATE FUNCTION slug(text) RETURNS text IMMUTABLE LANGUAGE sql AS 'SELECT $1';
+         CREATE DOMAIN word AS text CHECK (slug(VALUE) <> '');
+         CREATE TYPE size AS ENUM ('s', 'm'); CREATE DOMAIN fit AS size;
+         CREATE TABLE shirts (id fit PRIMARY KEY, name word); INSERT INTO shirts VALUES ('s', 'A');
+         CREATE INDEX ON shirts (slug(name)); CREATE STATISTICS ON slug(name) FROM shirts;
+         CREATE OR REPLACE FUNCTION slug(text) RETURNS text IMMUTABLE LANGUAGE sql
+             AS 'SELECT helper($1)';
+         CREATE TABLE sales (shirt fit, buyer int); CREATE TABLE audit (what text);
+         CREATE TABLE seats (id int) PARTITION BY LIST (id);
+         CREATE TABLE rest PARTITION OF seats DEFAULT; INSERT INTO seats VALUES (1), (2), (3);
+         CREATE TABLE box PARTITION OF seats FOR VALUES IN (9);
+         CREATE TABLE buyers (id int PRIMARY KEY);
+         ALTER TABLE sales ADD FOREIGN KEY (buyer) REFERENCES buyers ON DELETE CASCADE;
+         CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql
+             AS 'BEGIN INSERT INTO audit VALUES (tg_op); RETURN NULL; END';
+         CREATE TRIGGER note AFTER DELETE ON sales EXECUTE FUNCTION note()",
+    );
+    let mixed = "UPDATE shirts SET name = 'B'; INSERT INTO buyers VALUES (1);
+        CREATE TEMP TABLE passing (v int) ON COMMIT DROP; TRUNCATE rest";
+    undo(&cluster, &commit(&cluster, mixed));
+    let all = ["shirts", "buyers", "audit", "seats"].map(|table| rows(&cluster, table));
+    assert_eq!(all, ["(s,A)", "", "", "(1) (2) (3)"]);
+    let index = commit(&cluster, "DELETE FROM shirts; CREATE INDEX ON audit (lower(what))");
+    is_not_undone(&cluster, &index, "changed the schema");
+
+    let shift = commit(&cluster, "UPDATE seats SET id = id + 1");
+    cluster.sql("main", "DELETE FROM seats WHERE id = 3");
+    is_not_undone(&cluster, &shift, "took the place");
+    cluster.sql("main", "ALTER TABLE seats ADD guest text");
+    is_not_undone(&cluster, &format!("{shift} --force"), "a new column");
+}
+
 /// Hazards H-R4 and H-R5.
 #[test]
 fn no_code_of_an_owner_runs_as_a_superuser_and_no_key_sees_what_is_masked() {
@@ -286,8 +325,7 @@ fn a_search_finds_the_commit_that_has_changed_an_answer() {
     let found = cluster.varve(&bisect("@empty", "SELECT count(*) > 1 FROM t"));
     assert!(found.contains("does not exist") && found.ends_with("After:\n  f"), "{found}");
     let query = "SELECT count(*) > 1 FROM pg_class, LATERAL query_to_xml(format('TABLE %I', \
-        relname), \
-                 false, false, '') x, unnest(xpath('//v', x)) WHERE relname = 't'";
+                 relname), false, false, '') x, unnest(xpath('//v', x)) WHERE relname = 't'";
     assert!(cluster.varve(&bisect("1h", query)).contains(&commits[1]));
     for (sql, reason) in [("SELECT 1", "same answer"), ("SELECT random()", "two answers")] {
         assert!(cluster.refused(&bisect("1h", sql)).1.contains(reason), "{sql}");

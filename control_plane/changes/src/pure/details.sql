@@ -17,6 +17,10 @@ SELECT json_build_object(
     'key', coalesce((
         SELECT json_agg(json_build_object(
             'column', attname,
+            'cast', CASE WHEN opcintype = 'anyenum'::regtype THEN '::' || (
+                WITH RECURSIVE base (id) AS (SELECT atttypid
+                    UNION SELECT typbasetype FROM base JOIN pg_type t ON t.oid = id)
+                SELECT id::regtype FROM base JOIN pg_type t ON t.oid = id AND typtype = 'e') END,
             'equals', format('OPERATOR(%s.%s)', oprnamespace::regnamespace, oprname)) ORDER BY place)
         FROM pg_index i CROSS JOIN generate_series(0, indnkeyatts - 1) place
             LEFT JOIN pg_attribute ON attrelid = indrelid AND attnum = indkey[place] AND attnotnull
@@ -27,4 +31,4 @@ SELECT json_build_object(
         WHERE indrelid = c.oid AND indisunique AND indisvalid AND indpred IS NULL
         GROUP BY indexrelid, indisprimary HAVING bool_and(attname IS NOT NULL AND oprname IS NOT NULL)
         ORDER BY indisprimary DESC, indexrelid LIMIT 1), '[]'))
-FROM pg_class c WHERE c.oid = ANY ('{{tables}}'::oid[])
+FROM pg_class c WHERE c.oid = ANY ('{{tables}}'::oid[]) ORDER BY c.oid

@@ -31,6 +31,11 @@ pub fn shown(value: Option<&str>) -> Cow<'_, str> {
     if is_plain { text.into() } else { format!("{text:?}").into() }
 }
 
+/// A name in SQL for a terminal. Unless it has control characters, it can be pasted.
+pub fn shown_name(name: &str) -> Cow<'_, str> {
+    if name.contains(char::is_control) { shown(Some(name)) } else { name.into() }
+}
+
 /// Turns events into text.
 pub struct Printer {
     format: Format,
@@ -69,7 +74,9 @@ impl Printer {
         let is_first = !std::mem::replace(&mut self.has_begun, true);
         if self.format == Format::Sql {
             if is_first {
-                text.push_str(&format!("BEGIN;\n{}", settings_in_sql(&SETTINGS)));
+                // What triggers and cascades have written is among the rows.
+                let settings = [&SETTINGS[..], &[("session_replication_role", "replica")]].concat();
+                text.push_str(&format!("BEGIN;\n{}", settings_in_sql(&settings)));
             }
             let name = table.name();
             text.extend(table.remarks.iter().map(|remark| comment(&format!("{name}: {remark}"))));
@@ -77,7 +84,7 @@ impl Printer {
             text.push_str(&format!(
                 "{}{}\n",
                 if is_first { "" } else { "\n" },
-                shown(Some(table.name()))
+                shown_name(table.name())
             ));
             text.extend(table.remarks.iter().map(|one| format!("  ({})\n", shown(Some(one)))));
             let names = table.columns.iter().map(|name| shown(Some(name)).into_owned());

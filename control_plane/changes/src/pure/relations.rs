@@ -148,6 +148,8 @@ pub struct Column {
 #[derive(Clone, Debug, Deserialize)]
 pub struct KeyColumn {
     pub column: String,
+    /// What a value needs for that operator, which takes no domain over an enum.
+    pub cast: Option<String>,
     /// The operator of that index, in SQL.
     pub equals: String,
 }

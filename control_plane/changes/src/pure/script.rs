@@ -35,6 +35,11 @@ const BATCH_BYTES: usize = 256 << 10;
 /// moves to another partition counts as it would otherwise.
 const COUNTED: &str = "(SELECT ARRAY[sum(n_tup_ins + n_tup_upd), sum(n_tup_del + n_tup_upd)] \
                        FROM pg_stat_xact_user_tables)";
+/// Functions in constraints, indexes and event triggers may count on the usual `search_path`. The
+/// script's queries of the catalogs must not, since others may have put operators there.
+const USUAL_PATH: &str =
+    "PERFORM set_config('search_path', current_setting('varve.search_path'), true);";
+const OWN_PATH: &str = "SET LOCAL search_path = pg_catalog, pg_temp;";
 /// The script's last statement but for its `COMMIT`.
 pub const RESULT: &str = "TABLE pg_temp.varve_undone;\n";
 
@@ -96,7 +101,7 @@ pub struct Target {
     pub xids: Vec<Xid>,
     pub system_id: i64,
     pub timeline: PgTimelineId,
-    pub database: String,
+    pub database: Oid,
     /// Updated rows that were touched since are no conflict (hazard H-R3).
     pub merge: bool,
     /// Nor is a table with other columns or files (hazard H-R8).
@@ -110,6 +115,7 @@ pub struct Sequence {
 }
 
 /// One table of a script.
+#[derive(Default)]
 struct Part {
     table: Table,
     /// The beginning of the names of its temporary tables.
@@ -120,6 +126,10 @@ struct Part {
     updated: BTreeSet<usize>,
     /// How many rows the old side has, and the new.
     counts: [u64; 2],
+    /// How many of those are on both.
+    matched: u64,
+    /// See [`Script::expect_written`].
+    expected: Option<i64>,
 }
 
 /// A script that is being written. Each method returns its next statements.
@@ -147,27 +157,34 @@ impl Script {
         format!(
             "IF (SELECT system_identifier FROM pg_control_system()) <> {system_id}
         OR left(pg_walfile_name(pg_current_wal_insert_lsn()), 8) <> '{:08X}'
-        OR current_database() <> {}
+        OR (SELECT oid FROM pg_database WHERE datname = current_database()) <> {database}
     THEN
         RAISE 'this script is for another branch or database, or the branch was restored since: \
              make a new one with varve undo';
     END IF;",
-            timeline.0,
-            constant(Some(database))
+            timeline.0
         )
     }
 
     fn begin(&self) -> String {
-        let keep_path = "BEGIN PERFORM pg_catalog.set_config('varve.search_path', \
-                         pg_catalog.current_setting('search_path'), true); END\n";
+        let first = format!(
+            "DECLARE usual pg_catalog.text := pg_catalog.current_setting('search_path');
+BEGIN
+    {OWN_PATH}
+    {}
+    PERFORM set_config('varve.search_path',
+        concat_ws(', ', 'pg_catalog', nullif(nullif(usual, ''), '\"\"')), true);
+    {USUAL_PATH}
+END\n",
+            self.check_place()
+        );
         [
             comment(&format!("Reverts {}.", self.target.title)),
             comment("It does all or nothing. What others have computed from its rows stays."),
             "BEGIN ISOLATION LEVEL READ COMMITTED;\n".into(),
             settings_in_sql(&SETTINGS),
             settings_in_sql(&FOR_UNDO),
-            format!("DO $${keep_path}$$;\nSET LOCAL search_path = pg_catalog, pg_temp;\n"),
-            block(&format!("BEGIN\n    {}\nEND\n", self.check_place())),
+            block(&first),
         ]
         .concat()
     }
@@ -176,8 +193,7 @@ impl Script {
     pub fn add_table(&mut self, table: &Table, written: BTreeSet<Oid>) -> String {
         let mut text = if self.is_empty() { self.begin() } else { self.flush(0) };
         let own = format!("varve_{}", self.parts.len() + 1);
-        let part =
-            Part { table: table.clone(), own, written, updated: BTreeSet::new(), counts: [0; 2] };
+        let part = Part { table: table.clone(), own, written, ..Part::default() };
         text += "\n";
         text +=
             &comment(&format!("{}: its rows before and after the commit.", table.relation.name));
@@ -204,6 +220,7 @@ impl Script {
                 |(at, own): &(usize, &Column)| !own.is_generated && old[*at] != new[*at];
             let columns = part.table.details.columns.iter().enumerate();
             part.updated.extend(columns.filter(is_updated).map(|(at, _)| at));
+            part.matched += 1;
         }
         self.rows += 1;
         for ((values, batch), count) in sides.iter().zip(&mut self.batches).zip(&mut part.counts) {
@@ -214,6 +231,17 @@ impl Script {
             batch.push(')');
         }
         self.flush(BATCH_BYTES)
+    }
+
+    /// Whether rows of the last table may have taken each other's places, as after
+    /// `SET id = id + 1`, so that some of its `writes` are not among the rows that differ.
+    pub fn may_lack_rows(&self, writes: u64) -> bool {
+        self.parts.last().is_some_and(|part| part.replaces_rows() && writes > part.counts[1])
+    }
+
+    /// The last table must still have `count` rows that the commit has written (hazard H-R3).
+    pub fn expect_written(&mut self, count: Option<i64>) {
+        self.parts.last_mut().into_iter().for_each(|part| part.expected = count);
     }
 
     /// The statements for the batches that are longer than `len`.
@@ -240,28 +268,30 @@ impl Script {
         let order = Vec::from_iter(order).join(",\n                ");
         let writes = writes.iter().map(|(_, name, statement)| format!("{name} AS ({statement})"));
 
-        let advice = if target.merge {
-            "Undo those later commits first"
-        } else {
-            "Undo those later commits first. In rows that this commit has updated, --merge reverts \
-             the columns that still have its value"
-        };
-        let can_force = target.force && !parts.iter().any(Part::sets_identity);
+        let mut advice = "If this undo has run already, nothing more is needed. Otherwise undo \
+                          those later commits first"
+            .to_owned();
+        if !target.merge {
+            advice += ". In rows that this commit has updated, --merge reverts the columns that \
+                       still have its value";
+        }
         let values = [
             ("xids", Vec::from_iter(target.xids.iter().map(Xid::to_string)).join(",")),
             ("roots", each(&|part| constant(Some(&part.table.relation.name)), ", ")),
             ("place", self.check_place()),
             ("sources", each(&|part| part.table.source(), ", ")),
             ("files", each(&Part::check_files, "\n    ")),
-            ("force", can_force.to_string()),
+            ("force", target.force.to_string()),
             ("checks", each(&|part| part.check_rows(target.merge), "\n    ")),
-            ("advice", advice.into()),
+            ("advice", advice),
+            ("usual_path", USUAL_PATH.into()),
+            ("own_path", OWN_PATH.into()),
             ("counted", COUNTED.into()),
             ("writes", Vec::from_iter(writes).join(",\n            ")),
             ("order", order),
             ("sequences", Vec::from_iter(sequences.iter().map(advance)).join("\n    ")),
         ];
-        format!("{rows}\n{}", block(&fill(include_str!("script.sql"), &values)))
+        format!("{rows}\n{OWN_PATH}\n{}", block(&fill(include_str!("script.sql"), &values)))
     }
 }
 
@@ -278,7 +308,7 @@ fn advance(Sequence { name, value }: &Sequence) -> String {
 /// The text of some columns of the row `alias`, in which a null differs from all values.
 fn text_of<'a>(alias: &str, columns: impl IntoIterator<Item = &'a Column>) -> String {
     let names = columns.into_iter().map(|own| format!("{alias}.{}", identifier(&own.name)));
-    format!("format('%s', ROW({}))", Vec::from_iter(names).join(", "))
+    format!("pg_catalog.format('%s', ROW({}))", Vec::from_iter(names).join(", "))
 }
 
 impl Part {
@@ -290,9 +320,39 @@ impl Part {
         self.updated.iter().map(|at| &self.table.details.columns[*at])
     }
 
-    /// Such rows are deleted and inserted, which would lose the columns that were added since.
-    fn sets_identity(&self) -> bool {
-        self.updated_columns().any(|own| own.is_identity)
+    /// Whether the undo both deletes and inserts rows, which may be the same ones.
+    fn replaces_rows(&self) -> bool {
+        self.counts.iter().all(|count| *count > self.matched)
+    }
+
+    /// Rows that are deleted and inserted would lose the columns that were added since.
+    fn check_columns(&self) -> String {
+        if !self.replaces_rows() && !self.updated_columns().any(|own| own.is_identity) {
+            return String::new();
+        }
+        format!(
+            "
+    IF EXISTS (SELECT FROM pg_attribute WHERE attrelid = {name}::regclass AND attnum > {}
+        AND NOT attisdropped AND attgenerated = '')
+    THEN RAISE '% has got a new column since that commit. Its rows would be deleted and '
+        'inserted, and lose their values there: copy what you need from a branch before the '
+        'commit', {name};
+    END IF;",
+            self.columns().map(|own| own.number).max().unwrap_or(0),
+            name = constant(Some(&self.table.relation.name))
+        )
+    }
+
+    fn check_written(&self) -> String {
+        let Some(count) = self.expected else { return String::new() };
+        format!(
+            "
+    INSERT INTO pg_temp.varve_conflicts
+        SELECT {}, 'a row that took the place of an equal one', 'was written or deleted'
+        WHERE (SELECT count(*) FROM {} t WHERE t.xmin = ANY (xids)) <> {count};",
+            constant(Some(&self.table.relation.name)),
+            self.table.source()
+        )
     }
 
     /// Notes whether the table is still what the commit has left (hazard H-R8).
@@ -306,10 +366,11 @@ impl Part {
             "IF {name}::regclass::oid <> {} OR EXISTS (SELECT FROM (VALUES {}) was (id, file, shape)
         LEFT JOIN pg_class c ON c.oid = was.id AND c.oid = ANY (tables) AND c.relfilenode = was.file
         WHERE c.oid IS NULL OR was.shape <> {})
-    THEN moved := moved || {name}::text; END IF;",
+    THEN moved := moved || {name}::text; END IF;{}",
             self.table.relation.oid,
             Vec::from_iter(files).join(", "),
-            SHAPE.trim_end()
+            SHAPE.trim_end(),
+            self.check_columns()
         )
     }
 
@@ -326,10 +387,11 @@ impl Part {
     {find}
     ANALYZE pg_temp.{own}_now (varve_row, is_inserted);
     INSERT INTO pg_temp.varve_undone SELECT {name},
-        {old} - count(*) FILTER (WHERE NOT is_inserted), count(*) FILTER (WHERE true = ANY \
-        (reverts)),
-        count(*) FILTER (WHERE is_inserted), count(*) FILTER (WHERE is_kept) FROM \
-        pg_temp.{own}_now;"
+        {old} - count(*) FILTER (WHERE NOT is_inserted),
+        count(*) FILTER (WHERE true = ANY (reverts)),
+        count(*) FILTER (WHERE is_inserted),
+        count(*) FILTER (WHERE is_kept) FROM pg_temp.{own}_now;{}",
+            self.check_written()
         )
     }
 
@@ -340,10 +402,10 @@ impl Part {
         let source = table.source();
         let name = constant(Some(&table.relation.name));
         let same_key = |alias: &str| {
-            let tests =
-                table.details.key.iter().map(|key| {
-                    format!("t.{0} {1} {alias}.{0}", identifier(&key.column), key.equals)
-                });
+            let tests = table.details.key.iter().map(|key| {
+                let column = identifier(&key.column) + key.cast.as_deref().unwrap_or_default();
+                format!("t.{column} {} {alias}.{column}", key.equals)
+            });
             Vec::from_iter(tests).join(" AND ")
         };
         let is_in_key = |own: &&Column| table.details.key.iter().any(|key| key.column == own.name);
@@ -402,11 +464,11 @@ impl Part {
                 FROM {source} t WHERE t.xmin = ANY (xids)) t USING (content, number);
     INSERT INTO pg_temp.varve_conflicts
         SELECT {name}, content, 'was written or deleted' FROM pg_temp.{own}_now WHERE place IS NULL
-        UNION ALL SELECT {name}, o.content, format('exists %s times, and not %s', count(t.ctid), \
-        o.equal)
+        UNION ALL SELECT {name}, o.content,
+            pg_catalog.format('exists %s times, and not %s', pg_catalog.count(t.ctid), o.equal)
         FROM (SELECT DISTINCT {old} AS content, o.varve_equal AS equal FROM pg_temp.{own}_old o) o
             LEFT JOIN {source} t ON {present} = o.content
-        GROUP BY o.content, o.equal HAVING count(t.ctid) <> o.equal;"
+        GROUP BY o.content, o.equal HAVING pg_catalog.count(t.ctid) <> o.equal;"
         )
     }
 
@@ -495,7 +557,7 @@ mod tests {
             xids: vec![7],
             system_id: -1,
             timeline: PgTimelineId(1),
-            database: ODD.into(),
+            database: 5,
             merge: false,
             force: false,
         });
@@ -506,10 +568,7 @@ mod tests {
         let statements = pgformat::sql::statements(&text);
         let first =
             statements.iter().map(|one| one.words[0].as_str()).filter(|word| *word != "SET");
-        assert_eq!(
-            Vec::from_iter(first),
-            ["BEGIN", "DO", "DO", "CREATE", "CREATE", "INSERT", "DO"]
-        );
+        assert_eq!(Vec::from_iter(first), ["BEGIN", "DO", "CREATE", "CREATE", "INSERT", "DO"]);
         assert!(text.contains(&format!("LOCK TABLE ONLY {}", table.relation.name)));
     }
 }

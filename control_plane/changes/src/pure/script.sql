@@ -4,7 +4,9 @@ DECLARE
     tables oid[] := roots::oid[]
         || ARRAY(SELECT relid::oid FROM unnest(roots) root, pg_partition_tree(root));
     moved text[] := '{}';
-    triggers text[] := '{}';
+    disable text[];
+    enable text[];
+    command text;
     one record;
     swaps boolean;
     before bigint[];
@@ -30,10 +32,12 @@ BEGIN
     END IF;
 
     -- A row is untouched only if that commit has written its present version.
+    {usual_path}
     CREATE TEMP TABLE varve_conflicts (name text, content text, what text) ON COMMIT DROP;
     CREATE TEMP TABLE varve_undone (name text, inserted bigint, updated bigint, deleted bigint,
         kept bigint) ON COMMIT DROP;
     {checks}
+    {own_path}
     IF EXISTS (SELECT FROM pg_temp.varve_conflicts) THEN
         RAISE E'nothing was changed, since later work has touched % of these rows. {advice}\n%',
             (SELECT count(*) FROM pg_temp.varve_conflicts),
@@ -41,34 +45,34 @@ BEGIN
              FROM (SELECT * FROM pg_temp.varve_conflicts LIMIT 100) first);
     END IF;
 
-    -- What triggers have written is among the rows. Constraints stay on.
+    -- What triggers have written is among the rows. Constraints stay on. A cascade fires the
+    -- statement triggers of its table even if it finds no row.
     SET CONSTRAINTS ALL IMMEDIATE;
-    FOR one IN SELECT tgrelid::regclass AS name, tgname, tgenabled FROM pg_trigger
-        WHERE tgrelid = ANY (tables) AND NOT tgisinternal AND tgconstraint = 0
-            AND tgenabled IN ('O', 'A')
-    LOOP
-        EXECUTE format('ALTER TABLE ONLY %s DISABLE TRIGGER %I', one.name, one.tgname);
-        triggers := triggers || format('ALTER TABLE ONLY %s ENABLE %s TRIGGER %I', one.name,
-            CASE one.tgenabled WHEN 'A' THEN 'ALWAYS' END, one.tgname);
-    END LOOP;
+    SELECT coalesce(array_agg(format('ALTER TABLE ONLY %s DISABLE TRIGGER %I', name, tgname)), '{}'),
+        coalesce(array_agg(format('ALTER TABLE ONLY %s ENABLE %s TRIGGER %I', name,
+            CASE tgenabled WHEN 'A' THEN 'ALWAYS' END, tgname)), '{}')
+    INTO disable, enable FROM pg_trigger, CAST(tgrelid AS regclass) name
+    WHERE NOT tgisinternal AND tgconstraint = 0 AND tgenabled IN ('O', 'A')
+        AND (tgrelid = ANY (tables) OR tgtype & 1 = 0 AND tgrelid IN (
+            SELECT conrelid FROM pg_constraint WHERE confrelid = ANY (tables)
+                AND (confdeltype NOT IN ('a', 'r') OR confupdtype NOT IN ('a', 'r'))));
+    {usual_path}
+    FOREACH command IN ARRAY disable LOOP EXECUTE command; END LOOP;
 
     -- One statement writes all tables, so foreign keys are checked at its end. An UPDATE cannot
     -- swap unique values, so a second attempt deletes and inserts such rows.
     FOREACH swaps IN ARRAY ARRAY[false, true] LOOP
         BEGIN
             before := {counted};
-            -- Functions in constraints may count on the usual search_path.
-            PERFORM set_config('search_path', concat_ws(', ', 'pg_catalog',
-                nullif(nullif(current_setting('varve.search_path'), ''), '""')), true);
             WITH {writes}
             SELECT ARRAY[{order}] INTO written;
-            SET LOCAL search_path = pg_catalog, pg_temp;
             written := {counted};
             EXIT;
         EXCEPTION WHEN unique_violation OR exclusion_violation THEN
             IF swaps OR moved <> '{}' THEN RAISE; END IF;
         END;
     END LOOP;
+    {own_path}
     IF ARRAY[written[1] - before[1], written[2] - before[2]] <> (SELECT
         ARRAY[sum(inserted + updated), sum(deleted + updated)]::bigint[] FROM pg_temp.varve_undone)
     THEN
@@ -77,6 +81,7 @@ BEGIN
             'commits first';
     END IF;
 
-    FOR one IN SELECT unnest(triggers) AS statement LOOP EXECUTE one.statement; END LOOP;
     {sequences}
+    {usual_path}
+    FOREACH command IN ARRAY enable LOOP EXECUTE command; END LOOP;
 END

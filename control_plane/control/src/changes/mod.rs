@@ -154,7 +154,9 @@ impl changes::Cluster for Running {
         };
         tokio::select! {
             never = tasks::keep_renewing(state, || self.views.borrow().clone()) => match never {},
-            () = stopping => ApiError::unavailable(ErrorCode::ControlUnreachable, "the node is being stopped"),
+            () = stopping => {
+                ApiError::unavailable(ErrorCode::ControlUnreachable, "the node is being stopped")
+            }
         }
     }
 
