@@ -144,8 +144,7 @@ impl Backup {
         self.projects().iter().find(|entry| entry.name == name).ok_or_else(|| {
             BackupError::Refused(format!(
                 "the backup of {:.0} has no project '{name}': check that name, or choose an \
-                 earlier \
-                 backup with --at",
+                 earlier backup with --at",
                 self.name.ended_at
             ))
         })

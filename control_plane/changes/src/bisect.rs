@@ -108,8 +108,7 @@ impl Bisect {
 
         // Sequences and the clock change without a commit.
         let unexplained = "the answer changes, but not at a commit. It may depend on a sequence, \
-            on \
-                           statistics or on the time";
+                           on statistics or on the time";
         let Some((commit, after)) = found else { return Err(refusal(unexplained)) };
         if self.ask(cluster, commit.name.lsn, 1).await? != first {
             return Err(refusal(unexplained));

@@ -108,8 +108,7 @@ impl Verify {
         warn(
             "any other advice above was for the temporary cluster. Later backups need the same \
              objects, until 'varve backup now --full' copies all again. Damage in the cluster's \
-             own \
-             store needs 'varve scrub'",
+             own store needs 'varve scrub'",
         );
         Ok(ExitCode::FAILURE)
     }

@@ -322,8 +322,8 @@ pub async fn diff_rows(
     }
     if marks[0] != marks[1] && !stat && !unmasked {
         let message = "these two were not masked together, so their rows would show what the \
-            branch \
-                       script hides. Add --unmasked to see them, or --stat for their numbers";
+                       branch script hides. Add --unmasked to see them, or --stat for their \
+                       numbers";
         return Err(ApiError::conflict(ErrorCode::Conflict, message));
     }
     answer(state, branch.project(), Job::Diff(Diff { sides, selection, full }), vec![]).await
