@@ -45,7 +45,9 @@ fn all_nodes_restart_and_serve_while_the_store_is_away() {
 
         hosts.heal();
         eventually("the outage is over", || hosts.status(1)["problems"] == serde_json::json!([]));
-        hosts.varve(1, &["branch", "create", "later"]);
+        // A pageserver that has started without the store is restarted about now.
+        let create = || hosts.output(1, &["branch", "create", "later"]).status.success();
+        eventually("a branch is made", create);
         assert_eq!(hosts.varve(1, &["psql", "later", "-XAtc", "SELECT count(*) FROM t"]), "1002");
     });
 }
