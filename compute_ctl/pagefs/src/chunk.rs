@@ -4,7 +4,7 @@
 //! The kernel caches and writes *halves* of blocks, 4 KiB each. So a chunk has 64 halves, and a set
 //! of them is a `u64`.
 
-use std::ops::Range;
+use std::ops::{Deref, DerefMut, Range};
 
 use smallvec::SmallVec;
 use types::{BLOCK_SIZE, BlockNumber};
@@ -34,30 +34,71 @@ pub struct Chunk {
     pub number: ChunkNumber,
     /// Take space in the local file.
     pub resident: Halves,
-    /// May differ from the pageserver's version, in a way that no kept difference describes.
-    pub written: Halves,
     /// Have their checksum in `sums`.
     pub summed: Halves,
-    /// Were last written without the other half of their block, which may still be on its way.
-    pub split: Halves,
     /// Have not been read since they came from a seal, or were marked as clean. The next read
     /// compares them with their checksums.
     pub unverified: Halves,
-    /// Belong to blocks that have a kept difference, on the local disk or in a scratch object.
-    pub with_difference: Halves,
     /// The CRC-32C of each half in `summed`, in their order.
     pub sums: SmallVec<u32, 4>,
-    /// Bytes of the kept differences, as they are stored on the local disk.
-    pub differences_len: u32,
     /// When the chunk was last read or written.
     pub used_at: Millis,
     /// The low half of its file's count of uses, as of its own last use.
     pub stamp: u32,
+    /// What Postgres has changed in it.
+    pub changes: BoxedChanges,
+}
+
+/// How a chunk differs from the pageserver's version.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Changes {
+    /// May differ in a way that no kept difference describes.
+    pub written: Halves,
+    /// Were last written without the other half of their block, which may still be on its way.
+    pub split: Halves,
+    /// Belong to blocks that have a kept difference, on the local disk or in a scratch object.
+    pub with_difference: Halves,
+    /// Bytes of the kept differences, as they are stored on the local disk.
+    pub differences_len: u32,
     /// How many comparisons since the last write have left a written block here.
     pub failures: u8,
     /// When the last of them has ended, in tenths of a second. It wraps around after 109 minutes,
     /// which at worst delays a comparison once more.
     failed_at: u16,
+}
+
+/// [`Changes`] that take memory only while there are some. Most chunks of a large cache were only
+/// read, and scattered reads take one chunk for each page.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct BoxedChanges(Option<Box<Changes>>);
+
+impl BoxedChanges {
+    /// Frees the memory if no change is left.
+    pub fn shrink(&mut self) {
+        self.0.take_if(|own| own.written | own.with_difference == 0 && own.differences_len == 0);
+    }
+}
+
+impl Deref for BoxedChanges {
+    type Target = Changes;
+
+    fn deref(&self) -> &Changes {
+        const NONE: Changes = Changes {
+            written: 0,
+            split: 0,
+            with_difference: 0,
+            differences_len: 0,
+            failures: 0,
+            failed_at: 0,
+        };
+        self.0.as_deref().unwrap_or(&NONE)
+    }
+}
+
+impl DerefMut for BoxedChanges {
+    fn deref_mut(&mut self) -> &mut Changes {
+        self.0.get_or_insert_default()
+    }
 }
 
 impl Chunk {
@@ -68,14 +109,15 @@ impl Chunk {
 
     /// Notes that a comparison has left a written block here.
     pub fn note_failure(&mut self, now: Millis) {
-        self.failures = FAILURES_MAX.min(self.failures + 1);
-        self.failed_at = (now / 100) as u16;
+        self.changes.failures = FAILURES_MAX.min(self.changes.failures + 1);
+        self.changes.failed_at = (now / 100) as u16;
     }
 
     /// Whether it may be compared. The delay after a failure is a tenth of a second, and doubles
     /// with each further one.
     pub fn is_due(&self, now: Millis) -> bool {
-        ((now / 100) as u16).wrapping_sub(self.failed_at) >= (1 << self.failures) / 2
+        ((now / 100) as u16).wrapping_sub(self.changes.failed_at)
+            >= (1 << self.changes.failures) / 2
     }
 
     /// Whether it was used after its file's count of uses was `then`, if that is `now` now. Once in
@@ -91,18 +133,18 @@ impl Chunk {
 
     /// Whether there is nothing to know of it.
     pub fn is_empty(&self) -> bool {
-        self.disk_bytes() == 0 && self.with_difference == 0
+        self.disk_bytes() == 0 && self.changes.with_difference == 0
     }
 
     /// The space that its differences take on disk.
     pub fn difference_bytes(&self) -> u64 {
-        u64::from(self.differences_len).next_multiple_of(HALF)
+        u64::from(self.changes.differences_len).next_multiple_of(HALF)
     }
 
     /// The blocks that can be evicted without a comparison. They include written blocks from a
     /// seal, and those that were marked as clean, until they are read.
     pub fn clean(&self) -> Halves {
-        whole_blocks(self.resident) & !touched_blocks(self.written & !self.unverified)
+        whole_blocks(self.resident) & !touched_blocks(self.changes.written & !self.unverified)
     }
 
     /// Notes the checksum of the half with this index.
@@ -134,8 +176,8 @@ impl Chunk {
             }
         }
         self.resident &= !halves;
-        self.written &= !halves;
-        self.split &= !halves;
+        self.changes.written &= !halves;
+        self.changes.split &= !halves;
         self.summed &= !halves;
         self.unverified &= !halves;
     }
@@ -235,6 +277,16 @@ pub fn ranges(number: ChunkNumber, halves: Halves) -> Vec<Range<u64>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_page_that_was_only_read_takes_72_bytes() {
+        assert_eq!(size_of::<Chunk>(), 72);
+        let mut chunk = Chunk::new(0);
+        chunk.changes.written = 3;
+        chunk.release(3);
+        chunk.changes.shrink();
+        assert_eq!(chunk, Chunk::new(0));
+    }
 
     #[test]
     fn a_use_is_noticed_although_the_stamp_wraps_around() {

@@ -34,6 +34,11 @@ impl Chunks {
 
     /// Changes one, which may be new. It is forgotten if it is then empty.
     pub fn change<T>(&mut self, number: ChunkNumber, change: impl FnOnce(&mut Chunk) -> T) -> T {
+        let change = |chunk: &mut Chunk| {
+            let result = change(chunk);
+            chunk.changes.shrink();
+            result
+        };
         match self.find(number) {
             Ok(index) => {
                 let result = change(&mut self.0[index]);

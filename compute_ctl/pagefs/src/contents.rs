@@ -148,7 +148,7 @@ impl Contents {
                 for (index, sum) in chunk::indexes(*halves).zip(sums) {
                     chunk.set_sum(index, *sum);
                 }
-                (chunk.resident, chunk.unverified, chunk.written) = (kept, kept, *written);
+                (chunk.resident, chunk.unverified, chunk.changes.written) = (kept, kept, *written);
                 chunk.release(!kept);
             });
             chunk::ranges(*number, kept)
@@ -167,7 +167,7 @@ impl Contents {
                 number: chunk.number,
                 halves,
                 // The next compute has neither differences nor extents.
-                written: (chunk.written | chunk.with_difference | spilled) & halves,
+                written: (chunk.changes.written | chunk.changes.with_difference | spilled) & halves,
                 sums: chunk::indexes(halves).map(|index| chunk.sum(index)).collect(),
             }
         };
@@ -205,7 +205,8 @@ impl Contents {
 
     /// The blocks that were written and are wholly local.
     pub fn written_blocks(&self) -> impl Iterator<Item = BlockNumber> + '_ {
-        let of_chunk = |chunk: &Chunk| chunk::blocks(chunk.number, touched_blocks(chunk.written));
+        let of_chunk =
+            |chunk: &Chunk| chunk::blocks(chunk.number, touched_blocks(chunk.changes.written));
         self.chunks.iter().flat_map(of_chunk).filter(|block| self.has_whole(*block))
     }
 
@@ -405,9 +406,9 @@ impl Contents {
             for number in Vec::from_iter(numbers.rev()) {
                 self.touch(number, now, |chunk| {
                     chunk.release(covered_halves(number, &cut));
-                    chunk.with_difference &= !covered_halves(number, &cut);
+                    chunk.changes.with_difference &= !covered_halves(number, &cut);
                     if bytes_of_chunk(number).start >= size {
-                        chunk.differences_len = 0;
+                        chunk.changes.differences_len = 0;
                     }
                 });
             }
@@ -442,9 +443,9 @@ impl Contents {
             self.touch(number, now, |chunk| {
                 chunk.release(halves);
                 chunk.resident |= halves;
-                chunk.written |= halves;
-                chunk.split |= halves & !whole_blocks(covered_halves(number, range));
-                chunk.failures = 0;
+                chunk.changes.written |= halves;
+                chunk.changes.split |= halves & !whole_blocks(covered_halves(number, range));
+                chunk.changes.failures = 0;
             });
         }
     }

@@ -51,7 +51,7 @@ impl DiskSpace {
 pub struct Budget(pub u64);
 
 impl Budget {
-    /// A quarter of the disk. Its upper limit bounds memory: a compute needs about 1.4 MiB for each
+    /// A quarter of the disk. Its upper limit bounds memory: a compute needs about 1.7 MiB for each
     /// GiB of its cache.
     pub fn default_for(disk: DiskSpace) -> Budget {
         Budget((disk.size / 4).min(256 << 30))
@@ -85,6 +85,12 @@ impl Budget {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_default_budget_is_a_quarter_of_the_disk_and_at_most_256_gib() {
+        let budget = |gib: u64| Budget::default_for(DiskSpace { size: gib << 30, free: 0 }).0 >> 30;
+        assert_eq!([100, 1024, 8000].map(budget), [25, 256, 256]);
+    }
 
     #[test]
     fn the_order_of_yielding_is_the_same_on_every_disk() {

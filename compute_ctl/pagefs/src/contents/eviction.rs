@@ -62,7 +62,7 @@ impl Contents {
     pub fn uses(&self, is_logged: bool, now: Millis) -> impl Iterator<Item = ChunkUse> + '_ {
         self.chunks.iter().map(move |chunk| {
             let written = bytes_in(chunk.resident & !chunk.clean());
-            let is_stuck = !is_logged || chunk.failures >= FAILURES_OF_UNEVICTABLE;
+            let is_stuck = !is_logged || chunk.changes.failures >= FAILURES_OF_UNEVICTABLE;
             let spillable = bytes_in(whole_blocks(chunk.resident) & !chunk.clean());
             ChunkUse {
                 number: chunk.number,
@@ -104,7 +104,7 @@ impl Contents {
     /// file afterwards.
     pub fn begin_comparison(&self, number: ChunkNumber) -> Option<Comparison> {
         let chunk = self.idle(number)?;
-        let written = touched_blocks(chunk.written) & !touched_blocks(chunk.unverified);
+        let written = touched_blocks(chunk.changes.written) & !touched_blocks(chunk.unverified);
         let blocks =
             chunk::blocks(number, written).filter(|block| self.has_whole(*block)).collect();
         let chunk = Unused { number, stamp: self.stamp };
@@ -145,12 +145,12 @@ impl Contents {
         let spilled = self.extents.live(chunk.number, Extent::has_differences);
         self.change_and_stamp(chunk.number, |chunk| {
             chunk.release(evicted);
-            chunk.with_difference &= !evicted;
+            chunk.changes.with_difference &= !evicted;
             if let Some(bytes) = &differences {
-                chunk.with_difference = halves_of(kept.0.keys()) | spilled;
-                chunk.differences_len = bytes.len() as u32;
+                chunk.changes.with_difference = halves_of(kept.0.keys()) | spilled;
+                chunk.changes.differences_len = bytes.len() as u32;
             }
-            if chunk.written != 0 {
+            if chunk.changes.written != 0 {
                 chunk.note_failure(now);
             }
         });
@@ -173,14 +173,18 @@ impl Contents {
         let mut all = Differences::default();
         for neighbours in blocks.chunk_by(|a, b| chunk::locate(*a).0 == chunk::locate(*b).0) {
             let number = chunk::locate(neighbours[0]).0;
-            let has_any = |chunk: &&Chunk| chunk.with_difference != 0 && chunk.differences_len != 0;
+            let has_any = |chunk: &&Chunk| {
+                chunk.changes.with_difference != 0 && chunk.changes.differences_len != 0
+            };
             let Some(chunk) = self.chunks.get(number).filter(has_any) else { continue };
 
             let start = Contents::slot(number).start;
-            let stored =
-                Differences::decode(&read(start..start + u64::from(chunk.differences_len))?)?;
+            let stored = Differences::decode(&read(
+                start..start + u64::from(chunk.changes.differences_len),
+            )?)?;
             // The others were cut off.
-            let counts = |block: &BlockNumber| chunk.with_difference & chunk::locate(*block).1 != 0;
+            let counts =
+                |block: &BlockNumber| chunk.changes.with_difference & chunk::locate(*block).1 != 0;
             all.0.extend(stored.0.into_iter().filter(|(block, _)| counts(block)));
         }
         Ok(all)
@@ -202,7 +206,7 @@ impl Contents {
         let is_unused = self.is_unused(chunk);
         if is_unused {
             self.evicted_lsn = self.evicted_lsn.max(lsn);
-            let forgotten = self.change(chunk.number, std::mem::take).with_difference;
+            let forgotten = self.change(chunk.number, std::mem::take).changes.with_difference;
             self.extents.remove(chunk.number, forgotten);
         }
         is_unused
@@ -211,7 +215,7 @@ impl Contents {
     /// As [`Contents::begin_comparison`], with only those blocks that could be marked as clean.
     pub fn begin_marking(&self, number: ChunkNumber) -> Option<Comparison> {
         let chunk = self.idle(number)?;
-        let fit = whole_blocks(chunk.summed & !chunk.split);
+        let fit = whole_blocks(chunk.summed & !chunk.changes.split);
         let mut written = self.begin_comparison(number)?;
         written.blocks.retain(|block| fit & chunk::locate(*block).1 != 0);
         Some(written)
@@ -228,7 +232,7 @@ impl Contents {
         self.extents.remove(written.chunk.number, halves);
         self.change_and_stamp(written.chunk.number, |chunk| {
             chunk.unverified |= halves;
-            chunk.with_difference &= !halves;
+            chunk.changes.with_difference &= !halves;
         });
         true
     }

@@ -57,7 +57,7 @@ impl Contents {
     /// What a chunk has to spill, unless that is nothing or the chunk is in use.
     pub fn begin_spill(&self, number: ChunkNumber) -> Option<Spill> {
         let Comparison { chunk, blocks, .. } = self.begin_comparison(number)?;
-        let has_any = !blocks.is_empty() || self.chunks.get(number)?.differences_len > 0;
+        let has_any = !blocks.is_empty() || self.chunks.get(number)?.changes.differences_len > 0;
         has_any.then(|| Spill { chunk, pages: halves_of(&blocks), extents: Vec::new() })
     }
 
@@ -76,8 +76,8 @@ impl Contents {
         holes.iter().for_each(|hole| self.remote.insert(hole.clone()));
         let had_differences = self.change_and_stamp(chunk.number, |chunk| {
             chunk.release(pages);
-            chunk.with_difference &= !pages;
-            std::mem::take(&mut chunk.differences_len) > 0
+            chunk.changes.with_difference &= !pages;
+            std::mem::take(&mut chunk.changes.differences_len) > 0
         });
         Evicted { holes, differences: had_differences.then(Vec::new) }
     }
@@ -121,10 +121,10 @@ impl Contents {
 
         self.extents.remove(number, halves);
         self.change_and_stamp(number, |chunk| {
-            chunk.written |= halves;
+            chunk.changes.written |= halves;
             // Whether their halves were written together is no longer known.
-            chunk.split |= halves;
-            chunk.with_difference &= !halves;
+            chunk.changes.split |= halves;
+            chunk.changes.with_difference &= !halves;
         });
     }
 }
