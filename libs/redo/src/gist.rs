@@ -20,6 +20,8 @@ const SPECIAL_SIZE: usize = 16;
 const RIGHT: usize = 8;
 const FLAGS: usize = 12;
 const PAGE_ID: usize = 14;
+/// What each GiST page has at `PAGE_ID`.
+const ID: u16 = 0xFF81;
 
 const LEAF: u16 = 1 << 0;
 const DELETED: u16 = 1 << 1;
@@ -127,6 +129,14 @@ fn tuples_deleted(target: &Target<'_>) -> u16 {
     if target.major() < types::Major::V19 { TUPLES_DELETED } else { 0 }
 }
 
+/// Clears that flag, if `page` is a GiST page. Only comparisons need this.
+pub fn hide_tuples_deleted(page: &mut Page) {
+    let special = page.len() - SPECIAL_SIZE;
+    if pgformat::page::special(page) == special && page.u16_at(special + PAGE_ID).ok() == Some(ID) {
+        page[special + FLAGS] &= !TUPLES_DELETED.to_le_bytes()[0];
+    }
+}
+
 /// `conflict horizon u32 | items u16 | from Postgres 16: is a catalog u8, pad | offset numbers`
 fn delete(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
     let mut main = target.main();
@@ -171,7 +181,7 @@ fn split(target: &Target<'_>, page: &mut Page, id: u8) -> Result<Change, Fault> 
     let special = page::special(page, SPECIAL_SIZE)?;
     page.put_u32(special + RIGHT, link)?;
     page.put_u16(special + FLAGS, leaf | follow_right)?;
-    page.put_u16(special + PAGE_ID, 0xFF81)?;
+    page.put_u16(special + PAGE_ID, ID)?;
     set_sequence_number(page, sequence_number)?;
 
     let mut data = target.data();

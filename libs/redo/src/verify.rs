@@ -30,7 +30,7 @@ use types::{BLOCK_SIZE, BlockNumber, FileTag, Fork, Lsn};
 
 use crate::bytes::Fields as _;
 use crate::page::{self, HEADER_SIZE, ItemState};
-use crate::{apply, visibility_map, with_logged_hints};
+use crate::{apply, gist, visibility_map, with_logged_hints};
 
 /// One page in this many is rebuilt in other ways too.
 const SAMPLE: u32 = 8;
@@ -138,8 +138,8 @@ impl Verifier {
     }
 
     /// Compares the rebuilt pages with the files that Postgres's own recovery made from the WAL
-    /// since `start`. Only the gaps between items are masked. `pd_lsn` is compared, and so are the
-    /// bits that no after-image shows. `read` gives a page if the file still has it.
+    /// since `start`. Only unused bytes and GiST's unused flag are masked. `pd_lsn` is compared,
+    /// and so are the bits that no after-image shows. `read` gives a page if the file still has it.
     ///
     /// Pages with content from before `start` are skipped, since they may hold hints that are not
     /// in the WAL. So is the free space map, which recovery maintains without records.
@@ -157,7 +157,7 @@ impl Verifier {
             let Some((name, end)) = &entry.last_record else { continue };
             let Some(truth) = read(*file, *block) else { continue };
             let hide =
-                |page: &Page| if file.fork == Fork::Main { without_gaps(page) } else { *page };
+                |page: &Page| if file.fork == Fork::Main { without_unused(page) } else { *page };
             let ours = hide(&entry.page);
             let truth = hide(&truth);
 
@@ -340,9 +340,10 @@ impl Verifier {
 }
 
 /// Hides the unused bytes of a page: between line pointers and items, and up to seven after each
-/// item.
-fn without_gaps(page: &Page) -> Page {
+/// item. Also hides the flag of GiST that only some minors set.
+fn without_unused(page: &Page) -> Page {
     let mut copy = *page;
+    gist::hide_tuples_deleted(&mut copy);
     let Ok(bounds) = page::bounds(page) else { return copy };
 
     copy[bounds.lower..bounds.upper].fill(0);
