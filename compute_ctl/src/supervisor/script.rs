@@ -166,7 +166,12 @@ mod tests {
             name_failure(anyhow::Error::from(error).context("line 1")).is::<ScriptFailed>()
         };
         let of_server = |code: &str| {
-            counts(WireError::Server { code: code.into(), message: "no".into(), position: None })
+            counts(WireError::Server {
+                code: code.into(),
+                message: "no".into(),
+                detail: None,
+                position: None,
+            })
         };
         assert_eq!(["22012", "3D000", "57014", "58P01"].map(of_server), [true; 4]);
         assert_eq!(["40P01", "57P01", "58030"].map(of_server), [false; 3]);

@@ -15,6 +15,9 @@ use crate::pure::relations::{Meaning, Relations};
 use crate::pure::scanner::{Commit, Step, Work};
 use crate::view::{View, no_database};
 
+/// The id of `pg_type`. It is written whenever a table gets a name, and not by a `TRUNCATE`.
+const PG_TYPE: Oid = 1247;
+
 /// Which commits are wanted.
 pub struct Commits {
     /// The full name of the branch.
@@ -53,7 +56,8 @@ pub struct Names {
     lasting: BTreeSet<Oid>,
     /// The file that the wanted table has in the first view, unless it has partitions.
     newest_file: Option<FileTag>,
-    /// An earlier view has had the same, so no other file that is written after that is wanted.
+    /// An earlier view has had the same, and no table has got a name since. So no other file is
+    /// wanted.
     only_file: Option<FileTag>,
     database: Oid,
 }
@@ -92,6 +96,11 @@ impl Names {
         }
         self.only_file =
             self.newest_file.filter(|own| self.file_of_wanted(relations) == Some(*own));
+    }
+
+    /// Whether `work` may have given the wanted name to another table.
+    fn may_give_names(&self, work: &Work) -> bool {
+        work.files.iter().any(|(file, _)| self.get(*file).is_some_and(|own| own.oid == PG_TYPE))
     }
 
     /// Whether a file is of this database, or is shared by all.
@@ -185,13 +194,16 @@ impl Commits {
             let Step::Commit(commit) = step else { continue };
             let (work, is_whole) = log.work(&commit).await?;
             let all = work.files.iter().map(|(_, own)| own.inserts + own.updates + own.deletes);
-            if all.sum::<u64>() < self.min_writes && is_whole {
-                continue;
-            }
+            let is_large = all.sum::<u64>() >= self.min_writes;
+            let gives_names = names.may_give_names(&work);
             // Each `TRUNCATE` of another table would cost a view.
             let has = |file| work.files.iter().any(|(own, _)| *own == file);
-            if names.only_file.is_none_or(has) || !is_whole {
+            if !is_whole || (is_large && (gives_names || names.only_file.is_none_or(has))) {
                 self.name_files(cluster, &mut names, &commit, &work, output).await?;
+            }
+            names.only_file.take_if(|_| gives_names);
+            if is_whole && !is_large {
+                continue;
             }
             let is_listed =
                 names.count(&commit, &work).is_some_and(|count| count >= self.min_writes);

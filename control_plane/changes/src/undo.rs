@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::future::try_join;
+use serde::Deserialize;
 use tokio::time::timeout;
 use types::{Lsn, Major, Oid, Xid};
 use wire::client::{Client, Row};
@@ -24,7 +25,7 @@ use crate::pure::pairs::Pair;
 use crate::pure::relations::{Meaning, Table};
 use crate::pure::rows::{self, Change};
 use crate::pure::scanner::Step;
-use crate::pure::script::{RESULT, Script, Sequence, Target};
+use crate::pure::script::{Keys, RESULT, Script, Sequence, Target};
 use crate::view::{failed, log_in};
 
 /// SQLSTATE of a lock that was not granted in time.
@@ -34,7 +35,7 @@ const RAISED: &str = "P0001";
 /// Those of a value, a column and a table that are no longer known, as after a label of an enum was
 /// renamed. Loading the rows fails so before the script can compare the schemas (hazard H-R8).
 const MISFITS: [&str; 3] = ["22P02", "42703", "42P01"];
-/// Longest that an undo looks for the name of its own commit.
+/// Longest that an undo looks for the name of its own commit, or of those that are in its way.
 const NAME_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A request to revert a commit.
@@ -57,10 +58,18 @@ fn refusal(message: String) -> ApiError {
     ApiError::conflict(ErrorCode::UndoRefused, message)
 }
 
+/// The `DETAIL` of the script's error for conflicts.
+#[derive(Default, Deserialize)]
+struct Conflicts {
+    /// Those that have written the present versions of the rows.
+    transactions: BTreeSet<Xid>,
+}
+
 /// Where the statements go.
 enum Sink<'a> {
     Printed(&'a Output),
-    Applied(Client),
+    /// A session, and the conflicts that it has reported.
+    Applied(Client, Conflicts),
 }
 
 impl Sink<'_> {
@@ -68,7 +77,11 @@ impl Sink<'_> {
         let outcome = match self {
             _ if sql.is_empty() => return Ok(vec![]),
             Sink::Printed(output) => return output.send(&Event::Sql(sql)).await.map(|()| vec![]),
-            Sink::Applied(client) => client.query(&sql).await,
+            Sink::Applied(client, conflicts) => client.query(&sql).await.inspect_err(|error| {
+                if let WireError::Server { detail: Some(detail), .. } = error {
+                    *conflicts = serde_json::from_str(detail).unwrap_or_default();
+                }
+            }),
         };
         outcome.map_err(|error| match error {
             WireError::Server { code, message, .. } => refusal(match &code[..] {
@@ -91,14 +104,14 @@ impl Sink<'_> {
 
     /// The id of the transaction, if the script is applied.
     async fn xid(&mut self) -> Result<Option<Xid>, ApiError> {
-        let Sink::Applied(_) = self else { return Ok(None) };
+        let Sink::Applied(..) = self else { return Ok(None) };
         let rows =
             self.run("SELECT pg_catalog.xid(pg_catalog.pg_current_xact_id())".into()).await?;
         Ok(rows.into_iter().flatten().flatten().find_map(|text| text.parse().ok()))
     }
 
     async fn commit(mut self) -> Result<(), ApiError> {
-        let Sink::Applied(client) = &mut self else {
+        let Sink::Applied(client, _) = &mut self else {
             return self.run("COMMIT;\n".into()).await.map(drop);
         };
         client.query("COMMIT").await.map(drop).map_err(|error| {
@@ -126,7 +139,8 @@ impl Undo {
                     ("client_encoding", "UTF8"),
                     ("synchronous_commit", "on"),
                 ];
-                Sink::Applied(log_in(cluster, branch, login, database, &settings).await?)
+                let client = log_in(cluster, branch, login, database, &settings).await?;
+                Sink::Applied(client, Conflicts::default())
             }
             None => Sink::Printed(output),
         };
@@ -146,15 +160,8 @@ impl Undo {
                 let sides = [old, new].map(|line| line.as_deref().map(rows::values));
                 sink.run(head.unwrap_or_default() + &script.add_row(sides, equal)).await?;
             }
-            let writes = writes_of(&across, table).map_or(0, |own| own.inserts + own.updates);
-            if written.is_none() && script.may_lack_rows(writes) {
-                // A query of the root would evaluate the expressions of its partition key.
-                let leaves = table
-                    .leaves
-                    .iter()
-                    .map(|(own, _)| format!("SELECT xmin FROM ONLY {}", own.name));
-                let source = format!("({}) t", Vec::from_iter(leaves).join(" UNION ALL "));
-                script.expect_written(count_written(&mut across, &source, "true").await?);
+            if written.is_none() {
+                self.weigh_writes(&mut across, table, &mut script).await?;
             }
         }
         if script.is_empty() {
@@ -162,37 +169,106 @@ impl Undo {
         }
 
         output.begin("writing the rows, while other writers of these tables wait");
-        let result = sink.run(script.finish(&sequences) + RESULT).await?;
+        let result = match sink.run(script.finish(&sequences) + RESULT).await {
+            Ok(result) => result,
+            Err(error) => {
+                let since = across.commit.end;
+                return Err(self.name_conflicts(cluster, error, sink, since, output).await);
+            }
+        };
         let xid = sink.xid().await?;
         sink.commit().await?;
         result.iter().for_each(|row| output.push(&Event::Counts(counts(row))));
         // The undo has happened, so nothing may fail any more.
-        if let Some(xid) = xid
-            && let finding = self.find_commit(cluster, xid, across.history.end, output)
-            && let Ok(Ok(Some(name))) = timeout(NAME_TIMEOUT, finding).await
-        {
+        let own = self.find_commits(cluster, xid.into_iter().collect(), across.history.end, output);
+        for name in own.await {
             output.push(&Event::Applied { commit: name.to_string() });
         }
         Ok(())
     }
 
-    async fn find_commit(
+    /// Tells the `script` what the WAL says of its last `table`, and its rows do not.
+    async fn weigh_writes(
+        &self,
+        across: &mut Across<'_>,
+        table: &Table,
+        script: &mut Script,
+    ) -> Result<(), ApiError> {
+        let writes = writes_of(across, table).cloned().unwrap_or_default();
+        let files = BTreeSet::from_iter(table.leaves.iter().filter_map(|(own, _)| own.file()));
+        let mut written = across.work.files.iter().filter(|(file, _)| files.contains(file));
+        let may_change_keys = written.any(|(_, own)| own.may_change_keys);
+        let may_lack_rows = script.may_lack_rows(writes.inserts + writes.updates);
+
+        // Counting reads the whole table, and without --merge the keys only decide on an advice.
+        let mut count = None;
+        if may_lack_rows || (may_change_keys && self.merge) {
+            // A query of the root would evaluate the expressions of its partition key.
+            let leaves =
+                table.leaves.iter().map(|(own, _)| format!("SELECT xmin FROM ONLY {}", own.name));
+            let source = format!("({}) t", Vec::from_iter(leaves).join(" UNION ALL "));
+            count = count_written(across, &source, "true").await?;
+        }
+        if may_lack_rows {
+            script.expect_written(count);
+        }
+        let rows = count.map_or(writes.updates, i64::unsigned_abs);
+        script.note_writes(
+            &writes,
+            if may_change_keys { Keys::InDoubt { rows } } else { Keys::Kept },
+        );
+        Ok(())
+    }
+
+    /// Adds to the script's `error` the commits that have last written the rows of its conflicts.
+    async fn name_conflicts(
         &self,
         cluster: &dyn Cluster,
-        xid: Xid,
+        mut error: ApiError,
+        sink: Sink<'_>,
         since: Lsn,
         output: &Output,
-    ) -> Result<Option<CommitName>, ApiError> {
-        let history = cluster.history(&self.branch).await?;
-        let mut log = Log::new(cluster, &history, since..history.end, output);
-        while let Some(step) = log.next().await? {
-            match step {
-                Step::Commit(own) if own.xids[0] == xid => return Ok(Some(log.name_of(&own))),
-                Step::Commit(other) => log.skip(&other),
-                _ => {}
-            }
+    ) -> ApiError {
+        let Sink::Applied(client, Conflicts { transactions }) = sink else { return error };
+        drop(client);
+        let names = self.find_commits(cluster, transactions, since, output);
+        let names = Vec::from_iter(names.await.iter().rev().map(ToString::to_string));
+        if !names.is_empty() {
+            error.message += "\nLater commits that have written such rows, the newest first: ";
+            error.message += &names.join(", ");
         }
-        Ok(None)
+        error
+    }
+
+    /// The commits of these transactions and subtransactions, as far as they are found in time.
+    async fn find_commits(
+        &self,
+        cluster: &dyn Cluster,
+        mut xids: BTreeSet<Xid>,
+        since: Lsn,
+        output: &Output,
+    ) -> Vec<CommitName> {
+        let mut names = Vec::new();
+        if xids.is_empty() {
+            return names;
+        }
+        let finding = async {
+            let history = cluster.history(&self.branch).await?;
+            let mut log = Log::new(cluster, &history, since..history.end, output);
+            while !xids.is_empty()
+                && let Some(step) = log.next().await?
+            {
+                let Step::Commit(commit) = step else { continue };
+                if commit.xids.iter().filter(|xid| xids.remove(xid)).count() > 0 {
+                    names.push(log.name_of(&commit));
+                }
+                log.skip(&commit);
+            }
+            Ok::<(), ApiError>(())
+        };
+        // The names are only a help, so a failure is ignored.
+        drop(timeout(NAME_TIMEOUT, finding).await);
+        names
     }
 
     async fn target(&self, across: &mut Across<'_>) -> Result<Target, ApiError> {

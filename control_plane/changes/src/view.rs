@@ -73,6 +73,7 @@ pub async fn log_in(
     let refuse = |message: &str| WireError::Server {
         code: "28000".into(),
         message: format!("'{}' cannot log in: {message}", login.role),
+        detail: None,
         position: None,
     };
     let mut scram = None::<ScramSha256>;

@@ -334,6 +334,7 @@ async fn expect<R: AsyncRead + Unpin>(reader: &mut MessageReader<R>) -> Result<M
 fn server_error(mut body: Bytes) -> WireError {
     let mut code = String::new();
     let mut message = String::from("an error without a message");
+    let mut detail = None;
     let mut position = None;
 
     while body.first().is_some_and(|field| *field != 0) {
@@ -341,13 +342,14 @@ fn server_error(mut body: Bytes) -> WireError {
         match take_string(&mut body) {
             Ok(value) if field == b'C' => code = value,
             Ok(value) if field == b'M' => message = value,
+            Ok(value) if field == b'D' => detail = Some(value),
             Ok(value) if field == b'P' => position = value.parse().ok(),
             Ok(_) => {}
             Err(error) => return error,
         }
     }
 
-    WireError::Server { code, message, position }
+    WireError::Server { code, message, detail, position }
 }
 
 fn decode_row(mut body: Bytes) -> Result<Row, WireError> {

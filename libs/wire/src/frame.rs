@@ -39,6 +39,8 @@ pub enum WireError {
         code: String,
         /// The primary message.
         message: String,
+        /// The secondary message, which may quote rows.
+        detail: Option<String>,
         /// The character of the query at which the error is, counted from 1.
         position: Option<usize>,
     },

@@ -41,10 +41,16 @@ pub enum AskError {
     Timeout,
     /// The connection failed, or the safekeeper refused it.
     #[error(transparent)]
-    Wire(#[from] WireError),
+    Wire(Box<WireError>),
     /// A call of its management API failed.
     #[error("{0}")]
     Http(String),
+}
+
+impl From<WireError> for AskError {
+    fn from(error: WireError) -> AskError {
+        AskError::Wire(Box::new(error))
+    }
 }
 
 /// The part of a timeline's WAL that one term wrote: from `start_lsn` to the start of the next

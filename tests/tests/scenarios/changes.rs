@@ -115,6 +115,10 @@ fn a_diff_has_the_rows_of_what_has_committed_and_of_what_has_changed_its_meaning
     let updated = commit(&cluster, "UPDATE big SET w = 9 WHERE id = 9");
     let listed = events(&cluster, "commits --table big", "commit");
     assert!(listed.len() == 4 && listed[3]["commit"] == updated, "{listed:?}");
+    cluster.sql("main", "ALTER TABLE big RENAME TO aside; CREATE TABLE big (id int)");
+    cluster.sql("main", "INSERT INTO big VALUES (1), (2), (3)");
+    cluster.sql("main", "DROP TABLE big; ALTER TABLE aside RENAME TO big");
+    assert!(cluster.varve(&words("commits --table big")).contains("public.big: 3 inserts"));
     assert_eq!(cluster.sql_at("main", &format!("before {replacing}"), "TABLE moods"), "{glad}");
     for (command, reason) in [
         ("commits --table mods", "no table 'mods'"),
@@ -187,8 +191,10 @@ fn an_undo_keeps_all_later_work_or_changes_nothing() {
     is_not_undone(&cluster, &arrival, "further rows");
 
     let lock = commit(&cluster, "UPDATE buyers SET locked = true");
-    cluster.sql("main", "UPDATE buyers SET locked = true WHERE id = 1");
+    let again = "BEGIN; SAVEPOINT s; UPDATE buyers SET locked = true WHERE id = 1; COMMIT";
+    let again = commit(&cluster, again);
     is_not_undone(&cluster, &lock, "public.buyers (1) was written");
+    is_not_undone(&cluster, &lock, &format!("the newest first: {again}"));
     cluster.sql(
         "main",
         "UPDATE buyers SET name = 'x' WHERE id = 2; UPDATE buyers SET locked = NULL WHERE id = 3",
@@ -327,6 +333,17 @@ fn an_undo_works_with_the_functions_types_and_triggers_that_schemas_have() {
     let shift = commit(&cluster, "UPDATE guests SET id = id + 1");
     cluster.sql("main", "UPDATE guests SET paid = 100 WHERE name = 'a'");
     is_not_undone(&cluster, &format!("{shift} --merge"), "which row is which");
+    let swap = commit(&cluster, "UPDATE guests SET id = 5 - id");
+    cluster.sql("main", "UPDATE guests SET paid = 200 WHERE name = 'a'");
+    is_not_undone(&cluster, &format!("{swap} --merge"), "which row is which");
+    let each_kind = commit(
+        &cluster,
+        "DELETE FROM guests WHERE id = 2; INSERT INTO guests VALUES (4, 'd', 0);
+         UPDATE guests SET name = 'A' WHERE id = 3",
+    );
+    cluster.sql("main", "UPDATE guests SET paid = 300 WHERE id = 3");
+    undo(&cluster, &format!("{each_kind} --merge"));
+    assert_eq!(rows(&cluster, "guests"), "(2,b,0) (3,a,300)");
     undo(&cluster, &commit(&cluster, "UPDATE tags SET uses = 1; UPDATE tags SET uses = 2"));
     assert_eq!(rows(&cluster, "tags"), "(a,0)");
 

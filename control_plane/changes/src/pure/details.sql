@@ -14,6 +14,8 @@ SELECT json_build_object(
             'fill', array_to_string(attmissingval, '')) ORDER BY attnum), '[]')
         FROM pg_attribute
         WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped AND attgenerated <> 'v'),
+    'has_deferrable_key', EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid
+        AND indisunique AND NOT indimmediate),
     'key', coalesce((
         SELECT json_agg(json_build_object(
             'column', attname,

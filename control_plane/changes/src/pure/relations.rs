@@ -163,6 +163,7 @@ pub struct Details {
     pub shape: String,
     pub columns: Vec<Column>,
     pub key: Vec<KeyColumn>,
+    pub has_deferrable_key: bool,
 }
 
 impl Details {

@@ -20,6 +20,8 @@ use super::blocks::Blocks;
 
 /// `XLH_DELETE_IS_SUPER`: the row is that of an `INSERT … ON CONFLICT` which has met a conflict.
 const DELETE_IS_SUPER: u8 = 1 << 3;
+/// `XLHL_KEYS_UPDATED`: the update has changed a unique column, or its row was locked `FOR UPDATE`.
+const KEYS_UPDATED: u8 = 1 << 4;
 /// The most transactions and subtransactions that may be open at once. They take about 500 MB.
 pub const OPEN_MAX: usize = 2_000_000;
 
@@ -29,6 +31,8 @@ pub struct Writes {
     pub inserts: u64,
     pub updates: u64,
     pub deletes: u64,
+    /// Whether one of the updates may have given its row another key.
+    pub may_change_keys: bool,
     pub blocks: Blocks,
 }
 
@@ -63,6 +67,7 @@ impl Work {
             own.inserts += writes.inserts;
             own.updates += writes.updates;
             own.deletes += writes.deletes;
+            own.may_change_keys |= writes.may_change_keys;
             own.blocks.extend(writes.blocks);
         }
     }
@@ -260,7 +265,11 @@ impl Scanner {
                 writes.inserts = writes.inserts.saturating_sub(1);
             }
             (_, heap::DELETE) => writes.deletes += 1,
-            _ => writes.updates += 1,
+            _ => {
+                writes.updates += 1;
+                writes.may_change_keys |=
+                    kind != heap::HOT_UPDATE && field(6)?.u8()? & KEYS_UPDATED != 0;
+            }
         }
         Ok(())
     }

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use types::sql::{identifier, literal};
 use types::{Oid, PgTimelineId, Xid};
 
-use super::event::Values;
+use super::event::{TableWrites, Values};
 use super::relations::{Column, SHAPE, Table};
 
 /// What the text of a value depends on (hazard H-R10).
@@ -132,6 +132,17 @@ struct Part {
     matched: u64,
     /// See [`Script::expect_written`].
     expected: Option<i64>,
+    /// See [`Script::note_writes`].
+    may_have_passed_keys: bool,
+}
+
+/// What a commit's updates have done to the keys of a table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Keys {
+    /// No update has changed one.
+    Kept,
+    /// Some may have, and `rows` are left that the commit has written.
+    InDoubt { rows: u64 },
 }
 
 /// A script that is being written. Each method returns its next statements.
@@ -241,6 +252,21 @@ END\n",
         self.parts.last().is_some_and(|part| part.replaces_rows() && writes > part.counts[1])
     }
 
+    /// Finds out whether one row of the last table may have passed its key on to another. The two
+    /// then look like one row that was updated, and a merge would mix them (hazard H-R3).
+    pub fn note_writes(&mut self, writes: &TableWrites, keys: Keys) {
+        let Some(part) = self.parts.last_mut() else { return };
+        let gone = part.counts[0] - part.matched;
+        let has_reused_keys = writes.replaced || writes.deletes > gone;
+        // A chain of changed keys begins with one that is gone or inserted anew. A cycle needs a
+        // deferred check, or a row that is written twice.
+        let has_moved_keys = matches!(keys, Keys::InDoubt { rows }
+            if gone + writes.inserts > 0
+                || writes.updates > rows
+                || part.table.details.has_deferrable_key);
+        part.may_have_passed_keys = part.matched > 0 && (has_reused_keys || has_moved_keys);
+    }
+
     /// The last table must still have `count` rows that the commit has written (hazard H-R3).
     pub fn expect_written(&mut self, count: Option<i64>) {
         self.parts.last_mut().into_iter().for_each(|part| part.expected = count);
@@ -275,9 +301,12 @@ END\n",
              commits first, which are among those of '{}'",
             target.later_commits
         );
-        if parts.iter().any(Part::replaces_rows) {
-            advice += ". It has both inserted and deleted rows of a table, or changed their keys, \
-                       so --merge cannot tell which row is which there";
+        if let Some(Part { table, .. }) = parts.iter().find(|part| part.may_have_passed_keys) {
+            advice += &format!(
+                ". This commit may have given the key of one row of {} to another, so --merge \
+                 cannot tell which row is which there",
+                table.relation.name
+            );
         } else if !target.merge {
             advice += ". In rows that this commit has updated, --merge reverts the columns that \
                        still have its value";
@@ -291,7 +320,7 @@ END\n",
             ("force", target.force.to_string()),
             (
                 "checks",
-                each(&|part| part.check_rows(target.merge && !part.replaces_rows()), "\n    "),
+                each(&|part| part.check_rows(target.merge && !part.may_have_passed_keys), "\n    "),
             ),
             ("advice", constant(Some(&advice))),
             ("usual_path", USUAL_PATH.into()),
@@ -358,7 +387,7 @@ impl Part {
         format!(
             "
     INSERT INTO pg_temp.varve_conflicts
-        SELECT {}, 'a row that took the place of an equal one', 'was written or deleted'
+        SELECT {}, 'a row that took the place of an equal one', 'was written or deleted', NULL
         WHERE (SELECT count(*) FROM {} t WHERE t.xmin = ANY (xids)) <> {count};",
             constant(Some(&self.table.relation.name)),
             self.table.source()
@@ -431,17 +460,20 @@ impl Part {
 
         format!(
             "CREATE TEMP TABLE {own}_now ON COMMIT DROP AS
-        SELECT n.varve_row, t.tableoid AS leaf, t.ctid AS place, NOT {is_updated} AS is_inserted,
+        SELECT n.varve_row, t.tableoid AS leaf, t.ctid AS place, t.xmin AS writer,
+            NOT {is_updated} AS is_inserted,
             t.ctid IS NOT NULL AND t.xmin = ANY (xids) AND {} = {} AS is_untouched,
             CASE WHEN {is_updated} AND t.ctid IS NOT NULL THEN ARRAY[{}]::boolean[] END AS reverts,
             {is_updated} AND (t.ctid IS NULL OR true = ANY (ARRAY[{}]::boolean[])) AS is_kept
         FROM pg_temp.{own}_new n LEFT JOIN pg_temp.{own}_old o ON o.varve_row = n.varve_row
             LEFT JOIN {source} t ON {};
     INSERT INTO pg_temp.varve_conflicts
-        SELECT {name}, {}, CASE WHEN x.place IS NULL THEN 'was deleted' ELSE 'was written' END
+        SELECT {name}, {}, CASE WHEN x.place IS NULL THEN 'was deleted' ELSE 'was written' END,
+            x.writer
         FROM pg_temp.{own}_now x JOIN pg_temp.{own}_new n ON n.varve_row = x.varve_row
         WHERE NOT x.is_untouched AND (x.is_inserted OR NOT {merge})
-        UNION ALL SELECT {name}, {}, 'exists again' FROM pg_temp.{own}_old o JOIN {source} t ON {}
+        UNION ALL SELECT {name}, {}, 'exists again', t.xmin
+        FROM pg_temp.{own}_old o JOIN {source} t ON {}
         WHERE NOT EXISTS (SELECT FROM pg_temp.{own}_now x WHERE x.varve_row = o.varve_row)
             AND NOT EXISTS (SELECT FROM pg_temp.{own}_now x
                 WHERE x.is_inserted AND x.leaf = t.tableoid AND x.place = t.ctid);",
@@ -473,9 +505,10 @@ impl Part {
                 row_number() OVER (PARTITION BY {present}) AS number
                 FROM {source} t WHERE t.xmin = ANY (xids)) t USING (content, number);
     INSERT INTO pg_temp.varve_conflicts
-        SELECT {name}, content, 'was written or deleted' FROM pg_temp.{own}_now WHERE place IS NULL
+        SELECT {name}, content, 'was written or deleted', NULL::pg_catalog.xid
+        FROM pg_temp.{own}_now WHERE place IS NULL
         UNION ALL SELECT {name}, o.content,
-            pg_catalog.format('exists %s times, and not %s', pg_catalog.count(t.ctid), o.equal)
+            pg_catalog.format('exists %s times, and not %s', pg_catalog.count(t.ctid), o.equal), NULL
         FROM (SELECT DISTINCT {old} AS content, o.varve_equal AS equal FROM pg_temp.{own}_old o) o
             LEFT JOIN {source} t ON {present} = o.content
         GROUP BY o.content, o.equal HAVING pg_catalog.count(t.ctid) <> o.equal;"
@@ -555,6 +588,47 @@ impl Part {
 mod tests {
     use super::*;
 
+    fn target(text: &str) -> Target {
+        Target {
+            title: text.into(),
+            later_commits: text.into(),
+            xids: vec![7],
+            system_id: -1,
+            timeline: PgTimelineId(1),
+            database: 5,
+            merge: false,
+            force: false,
+        }
+    }
+
+    /// Hazard H-R3.
+    #[test]
+    fn rows_are_merged_only_if_no_key_can_have_gone_from_one_to_another() {
+        // The first numbers are the rows of the diff, and the second the writes in the WAL.
+        let is_merged = |rows: [usize; 3], [inserts, updates, deletes]: [u64; 3], keys| {
+            let mut script = Script::new(target(""));
+            script.add_table(&Table::default(), BTreeSet::new());
+            let kinds = [[None, Some(vec![])], [Some(vec![]), Some(vec![])], [Some(vec![]), None]];
+            for (sides, count) in kinds.iter().zip(rows) {
+                (0..count).for_each(|_| drop(script.add_row(sides.clone(), 0)));
+            }
+            script.note_writes(
+                &TableWrites { inserts, updates, deletes, ..Default::default() },
+                keys,
+            );
+            !script.parts[0].may_have_passed_keys
+        };
+        let in_doubt = |rows| Keys::InDoubt { rows };
+
+        assert!(is_merged([1, 2, 1], [1, 5, 1], Keys::Kept), "each kind of write");
+        assert!(is_merged([0, 2, 0], [0, 9, 0], in_doubt(9)), "another unique column");
+        assert!(!is_merged([0, 2, 0], [0, 3, 0], in_doubt(2)), "a swap through a third key");
+        assert!(!is_merged([1, 2, 1], [0, 3, 0], in_doubt(3)), "a shift");
+        assert!(!is_merged([1, 1, 0], [1, 1, 0], in_doubt(2)), "a new row takes a freed key");
+        assert!(!is_merged([0, 1, 1], [0, 1, 1], in_doubt(1)), "a row takes a deleted one's key");
+        assert!(!is_merged([0, 2, 0], [2, 0, 2], Keys::Kept), "deleted, and inserted anew");
+    }
+
     /// Hazard H-R10.
     #[test]
     fn no_name_and_no_value_ends_its_quotes_or_is_taken_for_a_part_of_the_template() {
@@ -562,16 +636,7 @@ mod tests {
         let mut table = Table::default();
         table.relation.name = identifier(ODD);
         table.details.columns = vec![Column { name: ODD.into(), ..Column::default() }];
-        let mut script = Script::new(Target {
-            title: ODD.into(),
-            later_commits: ODD.into(),
-            xids: vec![7],
-            system_id: -1,
-            timeline: PgTimelineId(1),
-            database: 5,
-            merge: false,
-            force: false,
-        });
+        let mut script = Script::new(target(ODD));
         let mut text = script.add_table(&table, BTreeSet::new());
         text += &script.add_row([Some(vec![Some(ODD.into())]), None], 0);
         text += &script.finish(&[]);

@@ -33,7 +33,8 @@ BEGIN
 
     -- A row is untouched only if that commit has written its present version.
     {usual_path}
-    CREATE TEMP TABLE varve_conflicts (name text, content text, what text) ON COMMIT DROP;
+    CREATE TEMP TABLE varve_conflicts (name text, content text, what text, writer xid)
+        ON COMMIT DROP;
     CREATE TEMP TABLE varve_undone (name text, inserted bigint, updated bigint, deleted bigint,
         kept bigint) ON COMMIT DROP;
     {checks}
@@ -44,7 +45,9 @@ BEGIN
             {advice},
             (SELECT string_agg(regexp_replace(format('  %s %s %s', name, left(content, 200), what),
                 '[[:cntrl:]]', ' ', 'g'), E'\n')
-             FROM (SELECT * FROM pg_temp.varve_conflicts LIMIT 100) first);
+             FROM (SELECT * FROM pg_temp.varve_conflicts LIMIT 100) first)
+        USING DETAIL = json_build_object('transactions', ARRAY(SELECT DISTINCT writer::text::bigint
+            FROM pg_temp.varve_conflicts WHERE writer IS NOT NULL LIMIT 100));
     END IF;
 
     -- What triggers have written is among the rows. Constraints stay on. A cascade fires the
