@@ -269,6 +269,8 @@ fn list(place: &Place, options: &Options) -> anyhow::Result<()> {
         names.into_iter().rev().map(Into::into).collect()
     } else {
         let session = Session::open(options)?;
+        let status: BackupStatus = session.wait(session.api.get(PATH, &[]))?;
+        status.failures.iter().for_each(warn);
         session.wait(session.api.get("/v1/backups", &[]))?
     };
     if options.json {

@@ -103,7 +103,10 @@ fn a_cluster_comes_back_beside_its_original_with_its_passwords_and_its_past() {
     assert!(copy.refused(&["backup", "resume"]).1.contains("since the backup: s on 'feed:main'"));
     copy.sql("feed:main", "ALTER SUBSCRIPTION s DISABLE");
     copy.sql("dev", "ALTER SUBSCRIPTION s ENABLE");
+    copy.varve(&["endpoint", "stop", "dev"]);
     assert!(copy.refused(&["backup", "resume"]).1.contains("since the backup: s on 'dev'"));
+    copy.way("dev").is_refused_with("is stopped");
+    copy.varve(&["endpoint", "start", "dev"]);
     back_up(&cluster, &["main"]);
     let (_, message) = copy.refused(&["backup", "resume"]);
     assert!(message.contains("the original seems to run") && message.contains("s on 'dev'"));

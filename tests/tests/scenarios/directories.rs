@@ -82,6 +82,8 @@ fn a_copy_does_not_start_on_the_store_of_its_original() {
     let store = tempfile::tempdir().expect("a directory");
     let mut cluster = Cluster::start(&["--object-store", &store.path().display().to_string()]);
     cluster.sql("main", "CREATE TABLE t AS SELECT 1");
+    let backups = cluster.dir.with_file_name("backups").display().to_string();
+    cluster.varve(&["backup", "set", &backups, "--every", "1h"]);
 
     let copy = copy_of(&cluster);
     let original = std::mem::replace(&mut cluster.dir, copy);
@@ -92,6 +94,7 @@ fn a_copy_does_not_start_on_the_store_of_its_original() {
     assert!(said.contains("uses it") && !said.contains("can be deleted"), "{said}");
     cluster.varve(&["up"]);
     cluster.sql("main", "UPDATE t SET \"?column?\" = 2");
+    assert!(cluster.refused(&["backup", "now"]).1.contains("varve backup resume"));
     cluster.varve(&["down"]);
 
     cluster.dir = original;

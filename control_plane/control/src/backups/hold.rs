@@ -74,18 +74,28 @@ fn resumed_projects(catalog: &Catalog, only: Option<&str>) -> Vec<String> {
 }
 
 /// The enabled subscriptions of a branch, for people. An endpoint that had no node is stopped
-/// again, since the nodes may not have room for all.
+/// again, since the nodes may not have room for all. A crash in between leaves it running.
 async fn subscriptions_of(state: &SharedState, branch: &Branch) -> Result<Vec<String>, ApiError> {
     let name = &branch.name;
     let query = "SELECT encode(namesend(subname), 'hex') FROM pg_subscription WHERE subenabled";
-    let rows = tasks::run(state, branch, &tasks::sql([query.into()])).await.map_err(|error| {
+    let asking = async {
+        if branch.placement.is_stopped {
+            endpoints::start(state, name, EndpointKind::Primary).await?;
+        }
+        let started = state.catalog.get().await?.same_branch(branch)?.clone();
+        tasks::run(state, &started, &tasks::sql([query.into()])).await
+    };
+    let rows = asking.await;
+    if branch.placement.is_stopped {
+        endpoints::stop_again(state, branch).await?;
+    } else if !branch.placement.should_run {
+        endpoints::stop(state, name, EndpointKind::Primary).await?;
+    }
+    let rows = rows.map_err(|error| {
         let message =
             format!("'{name}' may have subscriptions, which --force passes over: {error}");
         ApiError { message, ..error }
     })?;
-    if !branch.placement.should_run {
-        endpoints::stop(state, name, EndpointKind::Primary).await?;
-    }
     let names = rows.iter().flatten().flatten().map(|own| tasks::name_in(own));
     Ok(names.map(|own| format!("{own} on '{name}'")).collect())
 }
@@ -100,7 +110,6 @@ async fn check_subscriptions(state: &SharedState, only: Option<&str>) -> Result<
     let is_asked = |own: &&Branch| {
         !(own.is_followed || own.ephemeral || own.is_snapshot() || own.preparation.is_under_way())
             && own.generation > Generation(0)
-            && own.is_startable_by_clients(EndpointKind::Primary)
     };
     let asking = Vec::from_iter(branches.filter(is_asked).map(|own| subscriptions_of(state, own)));
     let found = stream::iter(asking).buffered(STARTS_MAX).collect::<Vec<_>>().await;

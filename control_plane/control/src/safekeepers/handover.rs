@@ -126,6 +126,7 @@ pub async fn elect_leader(state: &SharedState, id: TimelineId) -> Result<(), Api
     let _operation = state.node.begin_operation(id);
     let catalog = state.catalog.get().await?;
     let before = catalog.same_branch(&seen)?;
+    endpoints::check_may_follow(&catalog, &before.name)?;
 
     // A script comes after the election, and may fail or take hours.
     let started = match catalog.script_due(before) {
