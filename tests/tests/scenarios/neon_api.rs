@@ -246,6 +246,10 @@ fn a_protected_branch_keeps_its_endpoint_and_its_password() {
     );
     assert_eq!(main.with("user=web&password=secret").sql("SELECT current_user"), "web");
 
+    let change = format!("PATCH /endpoints/{}", text(&made["endpoints"][0]["id"]));
+    let moved = json!({ "endpoint": { "branch_id": child["branch"]["id"] } });
+    let (_, refusal) = api.send(&change, moved).expect("an answer");
+    assert!(refusal.to_string().contains("move to another branch"), "{refusal}");
     let deletion = format!("DELETE /endpoints/{}", text(&made["endpoints"][0]["id"]));
     let (_, refusal) = api.send(&deletion, Value::Null).expect("an answer");
     assert!(refusal.to_string().contains("is protected"), "{refusal}");

@@ -417,13 +417,14 @@ async fn a_branch_can_be_used_as_soon_as_it_is_in_the_catalog() {
     assert_eq!(["a", "child", "e"].map(|branch| cluster.sql(branch, "TABLE t")), ["1"; 3]);
     let page = call(Method::GET, "branches?after=b&limit=3", json!({})).await;
     assert_eq!(names(&page), ["c", "child", "d"]);
-    let metrics = http.get(format!("{api}/metrics/node")).send().await.expect("an answer");
-    let metrics = metrics.text().await.expect("text");
+    let hanging = cluster.process("safekeeper-3")["pid"].to_string();
+    harness::source::send_signal(&hanging, libc::SIGSTOP);
+    let metrics = http.get(format!("{api}/metrics/node")).send().await;
+    harness::source::send_signal(&hanging, libc::SIGCONT);
+    let metrics = metrics.expect("an answer").text().await.expect("text");
     let waiting = r#"varve_compute_waiting{process="endpoint-child",project="default"} 0"#;
-    assert!(
-        metrics.contains(waiting) && metrics.contains(r#"process="safekeeper-3""#),
-        "{metrics}"
-    );
+    let silent = r#"varve_process_answers{process="safekeeper-3"} 0"#;
+    assert!(metrics.contains(waiting) && metrics.contains(silent), "{metrics}");
     eventually("nothing is left to do", || cluster.problems() == "[]");
 }
 
