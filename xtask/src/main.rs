@@ -1,6 +1,5 @@
 //! What CI and developers run: `cargo xtask ci` is everything, the others are its parts.
 
-mod architecture;
 mod circles;
 mod deps;
 mod layers;
@@ -11,6 +10,7 @@ mod references;
 mod scratch;
 mod suite;
 mod tidy;
+mod toolchain;
 
 use std::process::ExitCode;
 

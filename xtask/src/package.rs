@@ -8,9 +8,10 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, ensure};
 use serde_json::Value;
+use types::Architecture;
 
-use crate::architecture::Architecture;
 use crate::programs;
+use crate::toolchain::Toolchain;
 
 /// Where each shell looks for completions, below the prefix.
 const COMPLETIONS: [(&str, &str); 3] = [
@@ -35,7 +36,7 @@ pub struct Args {
     #[arg(long, value_name = "FILE")]
     program: Option<PathBuf>,
     /// Build for this kind of processor [default: this machine's]
-    #[arg(long, conflicts_with = "program")]
+    #[arg(long, value_name = "x86-64|arm64", conflicts_with = "program")]
     architecture: Option<Architecture>,
 }
 
@@ -61,7 +62,7 @@ pub struct MachineArgs {
 
 /// The files in `target/package`.
 pub struct Packages {
-    architecture: Architecture,
+    toolchain: Toolchain,
     program: PathBuf,
     deb: PathBuf,
     tar: PathBuf,
@@ -69,7 +70,7 @@ pub struct Packages {
 
 /// Which build a program is.
 struct Build {
-    architecture: Architecture,
+    toolchain: Toolchain,
     /// As the program prints it: `0.2.0+3891a1f`.
     version: String,
     /// The time of its commit in seconds since 1970, if this checkout has that commit.
@@ -103,9 +104,9 @@ fn maintainer() -> String {
 
 impl Build {
     fn of(program: &Path, root: &Path) -> anyhow::Result<Build> {
-        let architecture = Architecture::of_program(program)?;
-        architecture.check_tools()?;
-        let printed = output(architecture.command(program).arg("--version"))?;
+        let toolchain = Toolchain::of_program(program)?;
+        toolchain.check_tools()?;
+        let printed = output(toolchain.command(program).arg("--version"))?;
         let version = printed.strip_prefix("varve ").context("that program is not varve")?;
         let time_of = |(_, commit)| {
             let arguments = ["show", "--no-patch", "--format=%ct", commit, "--"];
@@ -113,7 +114,7 @@ impl Build {
             String::from_utf8(done.stdout).ok()?.trim().parse().ok()
         };
         let committed = version.split_once('+').and_then(time_of);
-        Ok(Build { architecture, version: version.into(), committed })
+        Ok(Build { toolchain, version: version.into(), committed })
     }
 
     /// Commits have no order, so their time comes first: apt then takes a later one as an upgrade.
@@ -144,10 +145,10 @@ pub fn make(root: &Path, arguments: &Args) -> anyhow::Result<Packages> {
     let given = match &arguments.program {
         Some(program) => std::path::absolute(program)?,
         None => {
-            let architecture = arguments.architecture.unwrap_or(Architecture::OWN);
-            architecture.check_tools()?;
-            programs::run_command(architecture.cargo("build").args(["--bin", "varve"]))?;
-            root.join(architecture.release_folder()).join("varve")
+            let toolchain = arguments.architecture.map_or(Toolchain::OWN, Toolchain);
+            toolchain.check_tools()?;
+            programs::run_command(toolchain.cargo("build").args(["--bin", "varve"]))?;
+            root.join(toolchain.release_folder()).join("varve")
         }
     };
     let build = Build::of(&given, root)?;
@@ -168,15 +169,15 @@ pub fn make(root: &Path, arguments: &Args) -> anyhow::Result<Packages> {
     for file in [&program, &tar, &deb] {
         println!("{} ({} MiB)", file.display(), fs::metadata(file)?.len() >> 20);
     }
-    Ok(Packages { architecture: build.architecture, program, deb, tar })
+    Ok(Packages { toolchain: build.toolchain, program, deb, tar })
 }
 
 /// Makes the packages, and tries them and the container image.
 pub fn try_out(root: &Path, arguments: &TrialArgs) -> anyhow::Result<()> {
     ensure!(rustix::process::geteuid().is_root(), "the trial needs root");
-    let Packages { architecture, program, deb, tar } = make(root, &arguments.package)?;
+    let Packages { toolchain, program, deb, tar } = make(root, &arguments.package)?;
     ensure!(
-        architecture == Architecture::OWN,
+        toolchain == Toolchain::OWN,
         "this trial needs a machine with that processor: run 'cargo xtask try-arm64'"
     );
     let earlier = arguments.earlier.as_ref().map_or(Ok(program), fs::canonicalize)?;
@@ -195,9 +196,9 @@ pub fn try_in_machine(root: &Path, arguments: &MachineArgs) -> anyhow::Result<()
 /// Tries the build for arm64 under emulation: redo against Postgres for that processor, the package
 /// in a virtual machine, and the container image.
 pub fn try_arm64(root: &Path) -> anyhow::Result<()> {
-    const ARM64: Architecture = Architecture::Arm64;
+    const ARM64: Toolchain = Toolchain(Architecture::Arm64);
     ensure!(rustix::process::geteuid().is_root(), "the trial needs root");
-    let deb = make(root, &Args { program: None, architecture: Some(ARM64) })?.deb;
+    let deb = make(root, &Args { program: None, architecture: Some(ARM64.0) })?.deb;
 
     let system = programs::install("vendor/postgres/emulated", &[ARM64.debian_name()])?;
     let mut tests = ARM64.cargo("test");
@@ -219,11 +220,11 @@ fn fill_tree(root: &Path, program: &Path, build: &Build, tree: &Path) -> anyhow:
         fs::create_dir_all(prefix.join(folder))?;
     }
     output(Command::new("cp").arg("-R").arg(source.join("files/.")).arg(tree))?;
-    let mut strip = Command::new(build.architecture.tool("strip"));
+    let mut strip = Command::new(build.toolchain.tool("strip"));
     strip.args(["--remove-section=.comment", "-o"]).arg(prefix.join("bin/varve")).arg(program);
     output(&mut strip)?;
 
-    let varve = || build.architecture.command(program);
+    let varve = || build.toolchain.command(program);
     for (shell, file) in COMPLETIONS {
         write(&prefix.join(file), &output(varve().args(["completion", shell]))?)?;
     }
@@ -231,7 +232,7 @@ fn fill_tree(root: &Path, program: &Path, build: &Build, tree: &Path) -> anyhow:
 
     let documents = prefix.join("share/doc/varve");
     write(&documents.join("changelog"), &build.changelog(root)?)?;
-    write(&documents.join("third-party-licenses"), &third_party_licenses(build.architecture)?)?;
+    write(&documents.join("third-party-licenses"), &third_party_licenses(build.toolchain)?)?;
     run_in(&prefix, "gzip", &["-9nr", "share/man", "share/doc"])?;
     fs::copy(source.join("copyright"), documents.join("copyright"))?;
     Ok(())
@@ -245,7 +246,7 @@ fn set_modes(tree: &Path) -> anyhow::Result<()> {
 
 /// The tar file has one folder, laid out like `/usr/local`. It runs wherever it is unpacked.
 fn make_tar(root: &Path, build: &Build, tree: &Path, target: &Path) -> anyhow::Result<PathBuf> {
-    let name = format!("varve-{}-linux-{}", build.version, build.architecture.machine());
+    let name = format!("varve-{}-linux-{}", build.version, build.toolchain.machine());
     let work = tempfile::tempdir()?;
     let prefix = work.path().join(&name);
     fs::create_dir(&prefix)?;
@@ -278,8 +279,8 @@ fn make_deb(root: &Path, build: &Build, work: &Path, target: &Path) -> anyhow::R
 
     write(&work.join("debian/control"), "Source: varve\n\nPackage: varve\nArchitecture: any")?;
     output(Command::new("cp").arg("-R").arg(source.join("DEBIAN")).arg(&tree))?;
-    let architecture = build.architecture.debian_name();
-    let libraries = needed_libraries(work, build.architecture)?;
+    let architecture = build.toolchain.debian_name();
+    let libraries = needed_libraries(work, build.toolchain)?;
     let size = run_in(&tree, "du", &["-sk", "--apparent-size", "."])?;
 
     // A package's dependencies must be on one line.
@@ -306,20 +307,20 @@ fn make_deb(root: &Path, build: &Build, work: &Path, target: &Path) -> anyhow::R
 }
 
 /// The packages with the shared libraries of the program in `work`, as a line of dependencies.
-fn needed_libraries(work: &Path, architecture: Architecture) -> anyhow::Result<String> {
-    let name = architecture.debian_name();
+fn needed_libraries(work: &Path, toolchain: Toolchain) -> anyhow::Result<String> {
+    let name = toolchain.debian_name();
     let mut search = Command::new("dpkg-architecture");
     search.args(["-a", name, "-c", "dpkg-shlibdeps", "-O", "debian/varve/usr/bin/varve"]);
-    search.args(architecture.libraries().map(|prefix| format!("-l{prefix}/lib")));
-    search.env("CC", architecture.tool("gcc")).current_dir(work);
+    search.args(toolchain.libraries().map(|prefix| format!("-l{prefix}/lib")));
+    search.env("CC", toolchain.tool("gcc")).current_dir(work);
     let found = output(&mut search).context("the package dpkg-dev is needed")?;
     // The packages for cross-builds stand in for those without that ending.
     Ok(found.trim_start_matches("shlibs:Depends=").replace(&format!("-{name}-cross"), ""))
 }
 
 /// The licenses of the libraries in the program. Most of them demand that their text goes along.
-fn third_party_licenses(architecture: Architecture) -> anyhow::Result<String> {
-    let platform = format!("--filter-platform={}", architecture.target());
+fn third_party_licenses(toolchain: Toolchain) -> anyhow::Result<String> {
+    let platform = format!("--filter-platform={}", toolchain.target());
     let arguments = ["metadata", "--locked", "--format-version=1", &platform];
     let metadata: Value =
         serde_json::from_str(&output(&mut programs::command("cargo", &arguments))?)?;
@@ -417,9 +418,8 @@ mod tests {
 
     #[test]
     fn the_version_of_a_package_has_the_time_before_the_commit() {
-        let architecture = Architecture::OWN;
-        let of =
-            |version: &str, committed| Build { architecture, version: version.into(), committed };
+        let toolchain = Toolchain::OWN;
+        let of = |version: &str, committed| Build { toolchain, version: version.into(), committed };
         assert_eq!(of("0.2.0+abc1234", Some(1700)).debian_version(), "0.2.0+1700.abc1234");
         assert_eq!(of("0.2.0+abc1234", None).debian_version(), "0.2.0+0.abc1234");
         assert_eq!(of("0.2.0", None).debian_version(), "0.2.0");

@@ -1,6 +1,5 @@
 //! Why the catalog refuses a change, in the words that users get.
 
-use axum::http::StatusCode;
 use types::{HasCause as _, Message};
 use wire::http::{ApiError, ErrorCode};
 
@@ -229,55 +228,6 @@ fn project_option(name: &str) -> String {
 }
 
 impl CatalogError {
-    /// The status and the code of the answer.
-    fn kind(&self) -> (StatusCode, ErrorCode) {
-        use {CatalogError as Error, ErrorCode as Code};
-        let conflict = |code| (StatusCode::CONFLICT, code);
-        match self {
-            Error::NoBranch(_) | Error::ProjectAsBranch(_) => {
-                (StatusCode::NOT_FOUND, Code::BranchNotFound)
-            }
-            Error::NoSnapshot(_) => (StatusCode::NOT_FOUND, Code::SnapshotNotFound),
-            Error::IsSnapshot(_) | Error::SnapshotExists(_) | Error::TooManySnapshots(_) => {
-                conflict(Code::Conflict)
-            }
-            Error::BranchExists(_) => conflict(Code::BranchExists),
-            Error::BadName(_) | Error::BadSnapshotName(_) | Error::OtherProject(_) => {
-                (StatusCode::BAD_REQUEST, Code::BranchNameInvalid)
-            }
-            Error::Changed(_) => conflict(Code::BranchChanged),
-            Error::MainStays | Error::ProjectMainStays(_) | Error::DefaultStays(_) => {
-                conflict(Code::BranchIsMain)
-            }
-            Error::RecoveryInterrupted | Error::Recovering(_) | Error::LeftBehind(_) => {
-                conflict(Code::QuorumLost)
-            }
-            Error::NoOperation(_) => (StatusCode::NOT_FOUND, Code::OperationNotFound),
-            Error::InOperation { .. } | Error::Moving(_) => conflict(Code::OperationUnderWay),
-            Error::CannotMove(..) => conflict(Code::Conflict),
-            Error::NoPort => conflict(Code::NoPort),
-            Error::HasChildren { .. } => conflict(Code::BranchHasChildren),
-            Error::Protected(_) | Error::ProtectedInProject(_) => conflict(Code::BranchProtected),
-            Error::TooManyBranches { .. } => conflict(Code::TooManyBranches),
-            Error::NoProject(_) | Error::ProjectPurged(_) => {
-                (StatusCode::NOT_FOUND, Code::ProjectNotFound)
-            }
-            Error::ProjectDeleted(_) => (StatusCode::NOT_FOUND, Code::ProjectDeleted),
-            Error::ProjectNotDeleted(_) => conflict(Code::ProjectNotDeleted),
-            Error::ProjectExists(_)
-            | Error::NameOfDeletedProject(_)
-            | Error::NameOfPurgedProject(_) => conflict(Code::ProjectExists),
-            Error::BadProjectName(_) => (StatusCode::BAD_REQUEST, Code::ProjectInvalid),
-            Error::Followed(_) => conflict(Code::BranchFollowed),
-            Error::Importing(_) => conflict(Code::ImportUnfinished),
-            Error::ImportTakenOver(_) | Error::NoRefresh { .. } => conflict(Code::ImportRefused),
-            Error::MainHasWork { .. } => conflict(Code::MainHasWork),
-            Error::FirstProject => conflict(Code::ProjectIsFirst),
-        }
-    }
-}
-
-impl CatalogError {
     /// See [`CatalogError::MainHasWork`].
     pub fn has_work(project: &str, reason: impl Into<String>) -> CatalogError {
         CatalogError::MainHasWork { project: project.into(), reason: reason.into() }
@@ -286,8 +236,48 @@ impl CatalogError {
 
 impl From<CatalogError> for ApiError {
     fn from(error: CatalogError) -> ApiError {
-        let (status, code) = error.kind();
-        ApiError::new(status, code, error.to_string())
+        use {CatalogError as Error, ErrorCode as Code};
+        let message = &error.to_string();
+        let conflict = |code| ApiError::conflict(code, message.clone());
+        let not_found = |code| ApiError::not_found(code, message.clone());
+        let bad_request = |code| ApiError::bad_request(code, message.clone());
+        match error {
+            Error::NoBranch(_) | Error::ProjectAsBranch(_) => not_found(Code::BranchNotFound),
+            Error::NoSnapshot(_) => not_found(Code::SnapshotNotFound),
+            Error::IsSnapshot(_) | Error::SnapshotExists(_) | Error::TooManySnapshots(_) => {
+                conflict(Code::Conflict)
+            }
+            Error::BranchExists(_) => conflict(Code::BranchExists),
+            Error::BadName(_) | Error::BadSnapshotName(_) | Error::OtherProject(_) => {
+                bad_request(Code::BranchNameInvalid)
+            }
+            Error::Changed(_) => conflict(Code::BranchChanged),
+            Error::MainStays | Error::ProjectMainStays(_) | Error::DefaultStays(_) => {
+                conflict(Code::BranchIsMain)
+            }
+            Error::RecoveryInterrupted | Error::Recovering(_) | Error::LeftBehind(_) => {
+                conflict(Code::QuorumLost)
+            }
+            Error::NoOperation(_) => not_found(Code::OperationNotFound),
+            Error::InOperation { .. } | Error::Moving(_) => conflict(Code::OperationUnderWay),
+            Error::CannotMove(..) => conflict(Code::Conflict),
+            Error::NoPort => conflict(Code::NoPort),
+            Error::HasChildren { .. } => conflict(Code::BranchHasChildren),
+            Error::Protected(_) | Error::ProtectedInProject(_) => conflict(Code::BranchProtected),
+            Error::TooManyBranches { .. } => conflict(Code::TooManyBranches),
+            Error::NoProject(_) | Error::ProjectPurged(_) => not_found(Code::ProjectNotFound),
+            Error::ProjectDeleted(_) => not_found(Code::ProjectDeleted),
+            Error::ProjectNotDeleted(_) => conflict(Code::ProjectNotDeleted),
+            Error::ProjectExists(_)
+            | Error::NameOfDeletedProject(_)
+            | Error::NameOfPurgedProject(_) => conflict(Code::ProjectExists),
+            Error::BadProjectName(_) => bad_request(Code::ProjectInvalid),
+            Error::Followed(_) => conflict(Code::BranchFollowed),
+            Error::Importing(_) => conflict(Code::ImportUnfinished),
+            Error::ImportTakenOver(_) | Error::NoRefresh { .. } => conflict(Code::ImportRefused),
+            Error::MainHasWork { .. } => conflict(Code::MainHasWork),
+            Error::FirstProject => conflict(Code::ProjectIsFirst),
+        }
     }
 }
 

@@ -61,10 +61,9 @@ pub struct DatabaseSystem {
 }
 
 impl DatabaseSystem {
-    /// Whether a Postgres on this kind of processor would find all rows. From PostgreSQL 18 on, the
-    /// control file says how indexes are sorted.
+    /// Whether a Postgres on this kind of processor would find all rows.
     pub fn runs_on(&self, architecture: Architecture) -> bool {
-        self.architecture == architecture || self.postgres_version >= Major::V18
+        architecture.can_read(self.architecture, self.postgres_version)
     }
 }
 

@@ -27,8 +27,8 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Clone, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewOperation {
-    /// `upgrade`, `import-dump`, `import-dump-file`, `import-files`, `export` or
-    /// `restore-project`.
+    /// `upgrade`, `import-dump`, `import-dump-file`, `import-files`, `export`, `refresh`,
+    /// `mask` or `restore-project`.
     pub kind: String,
     /// The project or the directory that it makes.
     pub subject: String,

@@ -215,7 +215,7 @@ pub struct ProjectInfo {
 impl ProjectInfo {
     /// Whether it can run on this machine's kind of processor.
     pub fn runs_here(&self) -> bool {
-        self.postgres_version >= Major::V18 || self.architecture == Architecture::OWN
+        Architecture::OWN.can_read(self.architecture, self.postgres_version)
     }
 }
 

@@ -27,6 +27,7 @@ pub enum Project {
     /// Make a project with a branch 'main', and print its owner's password.
     ///
     /// Its storage is made at its first connection.
+    #[command(mut_arg("architecture", |option| option.hide(true)))]
     Create {
         /// The new project's name.
         name: String,

@@ -62,8 +62,8 @@ causes! {
         "correct or renew them, then start Varve again";
     Denied = "store-denied": "access is denied",
         "allow these credentials to get, put, list and delete objects there";
-    NoBucket = "store-no-bucket": "there is no such bucket",
-        "create the bucket, or correct its name";
+    NoBucket = "store-no-bucket": "there is no such bucket or container",
+        "create it, or correct its name";
     WrongRegion = "store-wrong-region": "the bucket is in another region",
         "set AWS_REGION to the bucket's region";
     ClockSkew = "store-clock-skew": "this machine's clock differs too much from the server's",

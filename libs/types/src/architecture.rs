@@ -8,6 +8,8 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::Major;
+
 /// A kind of processor.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Architecture {
@@ -24,6 +26,12 @@ impl Architecture {
     /// That of this program.
     pub const OWN: Architecture =
         if cfg!(target_arch = "aarch64") { Architecture::Arm64 } else { Architecture::X86_64 };
+
+    /// Whether a Postgres `major` on this kind of processor finds all rows in `data` from that
+    /// kind. From PostgreSQL 18 on, the control file says how indexes are sorted.
+    pub fn can_read(self, data: Architecture, major: Major) -> bool {
+        self == data || major >= Major::V18
+    }
 
     /// Whether stored formats omit it.
     pub fn is_implied(&self) -> bool {

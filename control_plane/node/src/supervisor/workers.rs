@@ -104,14 +104,25 @@ impl WorkerDir {
     }
 }
 
+/// An operation for which this node is to have a worker.
+#[derive(PartialEq, Eq)]
+struct Due {
+    id: String,
+    kind: String,
+    /// Only a command of this user can start it.
+    user: Option<u32>,
+}
+
 /// Runs until the future is dropped.
 pub async fn run(state: Arc<SharedState>) {
     let own = |view: &View| {
         let active = view.catalog.iter().flat_map(|catalog| catalog.active_operations());
         let own = active.filter(|one| one.node_id == Some(view.own_id) && !view.own().is_stopping);
-        Vec::from_iter(
-            own.map(|operation| (operation.id.clone(), operation.kind.clone(), operation.user)),
-        )
+        Vec::from_iter(own.map(|one| Due {
+            id: one.id.clone(),
+            kind: one.kind.clone(),
+            user: one.user,
+        }))
     };
     // Without this file, commands start their workers themselves.
     let _ = fs::create_dir_all(state.cluster.process_dir(CONTROL_PLANE))
@@ -122,22 +133,19 @@ pub async fn run(state: Arc<SharedState>) {
         .failing_as(ProblemCode::JobFailing);
     let restores = local_dirs::reachable_by_postgres(&state.cluster, local_dirs::RESTORES).ok();
     loop {
-        let ids = own(&state.node.view());
+        let due = own(&state.node.view());
         let starting = async {
             let deleted = delete_abandoned_restores(&state, restores.as_deref()).await;
-            start_all(&state, &ids).and(deleted)
+            start_all(&state, &due).and(deleted)
         };
-        job.round_until(starting, state.node.until(|view| (own(view) != ids).then_some(()))).await;
+        job.round_until(starting, state.node.until(|view| (own(view) != due).then_some(()))).await;
     }
 }
 
-fn start_all(
-    state: &SharedState,
-    operations: &[(String, String, Option<u32>)],
-) -> anyhow::Result<()> {
+fn start_all(state: &SharedState, operations: &[Due]) -> anyhow::Result<()> {
     let node_dir = &state.cluster.dir;
     let mut waiting = None;
-    for (id, kind, user) in operations {
+    for Due { id, kind, user } in operations {
         let dir = WorkerDir::of(node_dir, id);
         if dir.has_worker() || state.processes.is_stopped(CONTROL_PLANE) {
             continue;

@@ -1,45 +1,38 @@
-//! The kinds of processors that Varve is built for, and the tools that build and run a program for
-//! another kind than this machine's. Those tools have the names that Debian gives them.
+//! The tools that build and run a program for a kind of processor, which may be another than this
+//! machine's. They have the names that Debian gives them.
 
 use std::io::Read as _;
 use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context as _, bail, ensure};
+use types::Architecture;
 
 use crate::programs;
 
-/// A kind of processor.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub enum Architecture {
-    /// Also called amd64.
-    #[value(name = "x86-64", aliases = ["x86_64", "amd64"])]
-    X86_64,
-    /// Also called AArch64.
-    #[value(alias = "aarch64")]
-    Arm64,
-}
+/// The tools for one kind of processor.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Toolchain(pub Architecture);
 
-impl Architecture {
+impl Toolchain {
     /// That of this machine.
-    pub const OWN: Architecture =
-        if cfg!(target_arch = "aarch64") { Architecture::Arm64 } else { Architecture::X86_64 };
+    pub const OWN: Toolchain = Toolchain(Architecture::OWN);
 
     /// The one that the program in `file` was built for.
-    pub fn of_program(file: &Path) -> anyhow::Result<Architecture> {
+    pub fn of_program(file: &Path) -> anyhow::Result<Toolchain> {
         let mut header = [0; 20];
         let read = std::fs::File::open(file).and_then(|mut file| file.read_exact(&mut header));
         read.with_context(|| format!("cannot read {}", file.display()))?;
         match header {
-            [0x7f, b'E', b'L', b'F', .., 62, 0] => Ok(Architecture::X86_64),
-            [0x7f, b'E', b'L', b'F', .., 183, 0] => Ok(Architecture::Arm64),
+            [0x7f, b'E', b'L', b'F', .., 62, 0] => Ok(Toolchain(Architecture::X86_64)),
+            [0x7f, b'E', b'L', b'F', .., 183, 0] => Ok(Toolchain(Architecture::Arm64)),
             _ => bail!("{} is no program for Linux on x86-64 or arm64", file.display()),
         }
     }
 
     /// Its name as `uname -m` prints it.
     pub fn machine(self) -> &'static str {
-        match self {
+        match self.0 {
             Architecture::X86_64 => "x86_64",
             Architecture::Arm64 => "aarch64",
         }
@@ -47,7 +40,7 @@ impl Architecture {
 
     /// Its name in Debian's packages and in container images.
     pub fn debian_name(self) -> &'static str {
-        match self {
+        match self.0 {
             Architecture::X86_64 => "amd64",
             Architecture::Arm64 => "arm64",
         }
@@ -121,9 +114,9 @@ mod tests {
     #[test]
     fn a_program_tells_its_architecture() {
         let own = std::env::current_exe().unwrap();
-        assert_eq!(Architecture::of_program(&own).unwrap(), Architecture::OWN);
+        assert_eq!(Toolchain::of_program(&own).unwrap(), Toolchain::OWN);
 
-        let script = Architecture::of_program(&programs::root().join("run"));
+        let script = Toolchain::of_program(&programs::root().join("run"));
         assert!(script.unwrap_err().to_string().contains("is no program for Linux"));
     }
 }
