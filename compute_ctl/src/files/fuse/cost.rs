@@ -1,11 +1,13 @@
-//! What rounds of background work cost. They are repeated less often the more that is.
+//! What the mount's work costs in processor time and in memory.
 
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use rustix::time::{ClockId, clock_gettime};
+use tokio::runtime::Handle;
 
-/// Does `work`, and returns the processor time that it took. Waits do not count: one second behind
-/// a lock would otherwise put the next round off for a minute.
+/// Does `work`, and returns the processor time that it took. Waits do not count: rounds are repeated
+/// less often the more they cost, so one second behind a lock would put the next off for a minute.
 pub fn measure<T>(work: impl FnOnce() -> T) -> (T, Duration) {
     let now = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default();
     let began = now();
@@ -19,6 +21,13 @@ pub fn return_free_memory() {
     unsafe {
         libc::malloc_trim(0);
     }
+}
+
+/// Runs the `work` for one request as a task. It is boxed because tokio aligns its tasks, and glibc
+/// cannot put an aligned allocation into the hole that an equal one has left. Each large task would
+/// leave such a hole between what the cache keeps.
+pub fn spawn(runtime: &Handle, work: impl Future<Output = ()> + Send + 'static) {
+    runtime.spawn(work.boxed());
 }
 
 #[cfg(test)]

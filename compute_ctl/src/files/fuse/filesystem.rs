@@ -21,6 +21,7 @@ use futures::future::OptionFuture;
 use pagefs::{Inode, Object, ROOT, TABLESPACES_DIRECTORY, Tree, TreeError};
 use tokio::runtime::Handle;
 
+use super::cost;
 use super::evictor::Evictor;
 use super::files::{DIRECTORY_MODE, Files, nanoseconds, now};
 use super::health::{Health, RequiredReply};
@@ -264,7 +265,7 @@ impl PageFs {
         let keeper = if result.is_ok() { self.keeper(parent, name) } else { None };
         let Some(keeper) = keeper else { return reply_empty(result, reply) };
 
-        self.runtime.spawn(async move {
+        cost::spawn(&self.runtime, async move {
             keeper.keep(parent.0).await;
             reply.ok();
         });
@@ -468,7 +469,7 @@ impl Filesystem for PageFs {
             reply.created(&ttl, &attr, Generation(0), FileHandle(0), FopenFlags::FOPEN_KEEP_CACHE)
         };
         let Some(keeper) = self.keeper(parent, name) else { return created() };
-        self.runtime.spawn(async move {
+        cost::spawn(&self.runtime, async move {
             keeper.keep(parent.0).await;
             created();
         });
@@ -539,7 +540,7 @@ impl Filesystem for PageFs {
         let file = self.file(inode).ok();
         let evictor = self.evictor.clone();
         let backpressure = self.backpressure.clone();
-        self.runtime.spawn(async move {
+        cost::spawn(&self.runtime, async move {
             let waiting = file.as_deref().zip(delay);
             let room = waiting.map(|(file, delay)| evictor.await_room(len.into(), file, delay));
             let quorum = turn.map(|turn| backpressure.wait(turn, || evictor.disk()));

@@ -14,6 +14,7 @@ use tokio::sync::Semaphore;
 use types::{BLOCK_SIZE, BlockNumber, FileTag};
 
 use super::cancel::Cancellations;
+use super::cost;
 use super::files::Files;
 use super::health::Health;
 use super::mounted_file::{MountedFile, ReadError, Reading};
@@ -82,7 +83,7 @@ impl Reader {
                     let cancellations = self.cancellations.clone();
                     let store = self.store.clone();
                     let miss = read_remote(health, cancellations, pid, reading, reply);
-                    self.runtime.spawn(async move { store.count_wait(miss).await });
+                    cost::spawn(&self.runtime, async move { store.count_wait(miss).await });
                     self.note_miss(file, range);
                 }
                 Err(error) => fail_locally(&self.health, &error, reply),
@@ -108,7 +109,7 @@ impl Reader {
     ) {
         let health = self.health.clone();
         let cancellations = self.cancellations.clone();
-        self.runtime.spawn(async move {
+        cost::spawn(&self.runtime, async move {
             tokio::select! {
                 outcome = old_wal.read(number, range) => match outcome {
                     Ok(bytes) => reply.data(&bytes),
@@ -139,7 +140,7 @@ impl Reader {
             let Ok(permit) = self.regions.clone().try_acquire_owned() else { return };
             let file = file.clone();
             let now = self.store.cache.now();
-            self.runtime.spawn(async move {
+            cost::spawn(&self.runtime, async move {
                 let _permit = permit;
                 if let Err(error) = file.warm(&blocks, now).await {
                     tracing::debug!(%error, "a busy region was not fetched");
@@ -155,7 +156,7 @@ impl Reader {
             let blocks = (start / BLOCK_SIZE as u64) as u32..end.div_ceil(BLOCK_SIZE as u64) as u32;
             let file = file.clone();
             let permits = self.ahead.clone();
-            self.runtime.spawn(async move {
+            cost::spawn(&self.runtime, async move {
                 let _permit = permits.acquire().await;
                 if let Err(error) = file.prefetch(blocks).await {
                     tracing::debug!(%error, "reading ahead failed");
