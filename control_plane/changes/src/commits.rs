@@ -12,10 +12,10 @@ use crate::output::Output;
 use crate::pure::event::{CommitInfo, Event, TableWrites, time_of};
 use crate::pure::history::CommitName;
 use crate::pure::relations::{Meaning, Relations};
-use crate::pure::scanner::{Commit, Step, Work};
+use crate::pure::scanner::{Commit, Step, Work, Writes};
 use crate::view::{View, no_database};
 
-/// The id of `pg_type`. It is written whenever a table gets a name, and not by a `TRUNCATE`.
+/// The id of `pg_type`. A new table inserts there, a renamed one updates, and `TRUNCATE` does neither.
 const PG_TYPE: Oid = 1247;
 
 /// Which commits are wanted.
@@ -98,9 +98,11 @@ impl Names {
             self.newest_file.filter(|own| self.file_of_wanted(relations) == Some(*own));
     }
 
-    /// Whether `work` may have given the wanted name to another table.
-    fn may_give_names(&self, work: &Work) -> bool {
-        work.files.iter().any(|(file, _)| self.get(*file).is_some_and(|own| own.oid == PG_TYPE))
+    /// What `work` has written to `pg_type`, if that may have given a table the wanted name.
+    fn writes_to_types<'a>(&self, work: &'a Work) -> Option<&'a Writes> {
+        self.wanted.as_ref()?;
+        let is_types = |file| self.get(file).is_some_and(|own| own.oid == PG_TYPE);
+        work.files.iter().find(|(file, _)| is_types(*file)).map(|(_, writes)| writes)
     }
 
     /// Whether a file is of this database, or is shared by all.
@@ -195,13 +197,19 @@ impl Commits {
             let (work, is_whole) = log.work(&commit).await?;
             let all = work.files.iter().map(|(_, own)| own.inserts + own.updates + own.deletes);
             let is_large = all.sum::<u64>() >= self.min_writes;
-            let gives_names = names.may_give_names(&work);
+            let types = names.writes_to_types(&work);
+            let gives_names = types.is_some();
             // Each `TRUNCATE` of another table would cost a view.
             let has = |file| work.files.iter().any(|(own, _)| *own == file);
             if !is_whole || (is_large && (gives_names || names.only_file.is_none_or(has))) {
                 self.name_files(cluster, &mut names, &commit, &work, output).await?;
             }
             names.only_file.take_if(|_| gives_names);
+            if types.is_some_and(|writes| writes.updates > 0) {
+                names.learn(
+                    &self.relations_at(cluster, commit.end, output).await?.unwrap_or_default(),
+                );
+            }
             if is_whole && !is_large {
                 continue;
             }

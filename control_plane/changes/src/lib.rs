@@ -21,6 +21,8 @@ mod view;
 mod commits;
 mod diff;
 
+mod later;
+
 mod bisect;
 mod undo;
 

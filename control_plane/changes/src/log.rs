@@ -25,7 +25,8 @@ pub fn is_unreadable(error: &ApiError) -> bool {
     error.status.as_u16() != 503 && error.code != ErrorCode::Conflict
 }
 
-fn damaged(error: WalError) -> ApiError {
+/// The error for WAL that cannot be decoded.
+pub fn damaged(error: WalError) -> ApiError {
     ApiError::conflict(ErrorCode::Unreadable, format!("the WAL cannot be read: {error}"))
 }
 
@@ -149,16 +150,24 @@ impl<'a> Log<'a> {
                 return Ok(Some(step));
             }
             check_size(&self.scanner)?;
-            let Range { start, end } = self.range;
-            self.output.begin("reading the WAL");
-            self.output.advance(
-                self.records.decoder.position().0 - start.0,
-                end.0.saturating_sub(start.0),
-            );
-            if !self.records.receive().await? {
+            if !self.receive().await? {
                 return Ok(None);
             }
         }
+    }
+
+    /// Waits for more WAL. Returns `false` at the end.
+    pub async fn receive(&mut self) -> Result<bool, ApiError> {
+        let Range { start, end } = self.range;
+        self.output.begin("reading the WAL");
+        self.output
+            .advance(self.records.decoder.position().0 - start.0, end.0.saturating_sub(start.0));
+        self.records.receive().await
+    }
+
+    /// The next record of what has been received, for a caller that wants no steps.
+    pub fn next_record(&mut self) -> Result<Option<RawRecord>, ApiError> {
+        self.records.next()
     }
 
     /// The commit whose record is the first of the range, if that is one.

@@ -17,6 +17,7 @@ use wire::http::{ApiError, ErrorCode};
 
 use crate::cluster::{Cluster, Login};
 use crate::diff::Across;
+use crate::later::Later;
 use crate::log::Log;
 use crate::output::Output;
 use crate::pure::event::{Counts, Event, TableWrites};
@@ -35,6 +36,10 @@ const RAISED: &str = "P0001";
 /// Those of a value, a column and a table that are no longer known, as after a label of an enum was
 /// renamed. Loading the rows fails so before the script can compare the schemas (hazard H-R8).
 const MISFITS: [&str; 3] = ["22P02", "42703", "42P01"];
+/// The class of the errors for violated constraints.
+const VIOLATION: &str = "23";
+/// One statement loads so many rows that have left their keys.
+const DEPARTURES_MAX: usize = 5000;
 /// Longest that an undo looks for the name of its own commit, or of those that are in its way.
 const NAME_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -84,7 +89,7 @@ impl Sink<'_> {
             }),
         };
         outcome.map_err(|error| match error {
-            WireError::Server { code, message, .. } => refusal(match &code[..] {
+            WireError::Server { code, message, detail, .. } => refusal(match &code[..] {
                 RAISED => message,
                 LOCK_TIMEOUT => "nothing was changed, since other transactions have held locks on \
                                  these tables for 10 s: 'varve top' shows them"
@@ -92,6 +97,11 @@ impl Sink<'_> {
                 code if MISFITS.contains(&code) => format!(
                     "nothing was changed, since the schema no longer fits the rows of that commit: \
                      {message}. Change that back, or copy what you need from a branch before it"
+                ),
+                code if code.starts_with(VIOLATION) => format!(
+                    "nothing was changed, since the old rows do not fit later work: {message}. \
+                     {} Change or undo that first",
+                    detail.unwrap_or_default().replace(char::is_control, " ")
                 ),
                 _ => format!("nothing was changed, since Postgres has refused: {message}"),
             }),
@@ -131,6 +141,10 @@ impl Undo {
         self.check(cluster, &mut across, &pairs).await?;
         let sequences = restarted_sequences(&mut across).await?;
         let mut script = Script::new(self.target(&mut across).await?);
+        let mut later = None;
+        if self.merge {
+            later = Some(Later::read(cluster, (branch, database), &across, output).await?);
+        }
         let mut sink = match &self.apply {
             Some(login) => {
                 // The commit's name is looked up on the safekeepers.
@@ -145,25 +159,7 @@ impl Undo {
             None => Sink::Printed(output),
         };
 
-        let changed = across.changed();
-        for (pair, table) in pairs.iter().filter_map(|pair| Some((pair, pair.new.as_ref()?))) {
-            let written = written_leaves(&across, table);
-            if written.is_empty() {
-                continue;
-            }
-            // Without a key, a row comes back only after all that are equal have been counted.
-            let must_count = table.details.key.is_empty() && has_lost_rows(&across, table);
-            let mut rows = across.sides.rows(pair, (!must_count).then_some(&changed)).await?;
-            let mut written = Some(written);
-            while let Some(Change { old, new, equal }) = rows.next().await? {
-                let head = written.take().map(|leaves| script.add_table(table, leaves));
-                let sides = [old, new].map(|line| line.as_deref().map(rows::values));
-                sink.run(head.unwrap_or_default() + &script.add_row(sides, equal)).await?;
-            }
-            if written.is_none() {
-                self.weigh_writes(&mut across, table, &mut script).await?;
-            }
-        }
+        self.load_rows(&mut across, &pairs, later, &mut script, &mut sink).await?;
         if script.is_empty() {
             return Err(refusal(format!("{commit} has changed no row of a table in '{database}'")));
         }
@@ -183,6 +179,47 @@ impl Undo {
         let own = self.find_commits(cluster, xid.into_iter().collect(), across.history.end, output);
         for name in own.await {
             output.push(&Event::Applied { commit: name.to_string() });
+        }
+        Ok(())
+    }
+
+    /// Writes the part of the `script` that loads the rows of all tables.
+    async fn load_rows(
+        &self,
+        across: &mut Across<'_>,
+        pairs: &[Pair],
+        mut later: Option<Later<'_>>,
+        script: &mut Script,
+        sink: &mut Sink<'_>,
+    ) -> Result<(), ApiError> {
+        let changed = across.changed();
+        for (pair, table) in pairs.iter().filter_map(|pair| Some((pair, pair.new.as_ref()?))) {
+            let written = written_leaves(across, table);
+            if written.is_empty() {
+                continue;
+            }
+            // Without a key, a row comes back only after all that are equal have been counted.
+            let must_count = table.details.key.is_empty() && has_lost_rows(across, table);
+            let mut rows = across.sides.rows(pair, (!must_count).then_some(&changed)).await?;
+            let mut written = Some(written);
+            while let Some(Change { old, new, equal }) = rows.next().await? {
+                let head = written.take().map(|leaves| script.add_table(table, leaves));
+                let sides = [old, new].map(|line| line.as_deref().map(rows::values));
+                sink.run(head.unwrap_or_default() + &script.add_row(sides, equal)).await?;
+            }
+            if written.is_none() {
+                self.weigh_writes(across, table, script).await?;
+                if let Some(later) = later.as_mut().filter(|_| !table.details.key.is_empty()) {
+                    match later.departures(table, across).await? {
+                        Ok(rows) => {
+                            for rows in rows.chunks(DEPARTURES_MAX) {
+                                sink.run(script.add_departures(rows)).await?;
+                            }
+                        }
+                        Err(why) => script.forbid_merge(why),
+                    }
+                }
+            }
         }
         Ok(())
     }

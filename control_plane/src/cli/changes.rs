@@ -167,7 +167,7 @@ pub struct Undo {
     #[arg(long, requires = "branch")]
     apply: bool,
     /// In rows that were updated again since, revert the columns that still have the commit's
-    /// value, and keep the others.
+    /// value, and keep the others. Accept rows that have the commit's values again.
     #[arg(long)]
     merge: bool,
     /// Even if a table has got other columns or new files since, as after VACUUM FULL.
@@ -221,7 +221,7 @@ impl Undo {
         for counts in all.iter().filter(|counts| counts.kept > 0) {
             let table = shown_name(&counts.table);
             warn(format_args!(
-                "{} rows of {table} keep what later work has made of them",
+                "in {table}, {} of the commit's rows keep what later work has made of them",
                 counts.kept
             ));
         }

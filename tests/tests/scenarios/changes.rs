@@ -117,8 +117,12 @@ fn a_diff_has_the_rows_of_what_has_committed_and_of_what_has_changed_its_meaning
     assert!(listed.len() == 4 && listed[3]["commit"] == updated, "{listed:?}");
     cluster.sql("main", "ALTER TABLE big RENAME TO aside; CREATE TABLE big (id int)");
     cluster.sql("main", "INSERT INTO big VALUES (1), (2), (3)");
-    cluster.sql("main", "DROP TABLE big; ALTER TABLE aside RENAME TO big");
-    assert!(cluster.varve(&words("commits --table big")).contains("public.big: 3 inserts"));
+    cluster.sql("main", "DROP TABLE big; CREATE TABLE stage (id int)");
+    cluster.sql("main", "ALTER TABLE stage RENAME TO big");
+    cluster.sql("main", "INSERT INTO big VALUES (1), (2), (3), (4)");
+    cluster.sql("main", "ALTER TABLE big RENAME TO stage; ALTER TABLE aside RENAME TO big");
+    let listed = cluster.varve(&words("commits --table big"));
+    assert!(listed.contains("big: 3 inserts") && listed.contains("stage: 4 inserts"), "{listed}");
     assert_eq!(cluster.sql_at("main", &format!("before {replacing}"), "TABLE moods"), "{glad}");
     for (command, reason) in [
         ("commits --table mods", "no table 'mods'"),
@@ -319,7 +323,7 @@ fn an_undo_works_with_the_functions_types_and_triggers_that_schemas_have() {
 
     let shift = commit(&cluster, "UPDATE seats SET id = id + 1");
     cluster.sql("main", "DELETE FROM seats WHERE id = 3");
-    is_not_undone(&cluster, &shift, "took the place");
+    is_not_undone(&cluster, &shift, "with the values of another");
     cluster.sql("main", "ALTER TABLE seats ADD guest text");
     is_not_undone(&cluster, &format!("{shift} --force"), "a new column");
 
@@ -350,6 +354,40 @@ fn an_undo_works_with_the_functions_types_and_triggers_that_schemas_have() {
     cluster.sql("main", "CREATE UNLOGGED TABLE loose PARTITION OF seats FOR VALUES IN (8)");
     let leaving = commit(&cluster, "UPDATE seats SET id = 8 WHERE id = 2");
     is_not_undone(&cluster, &leaving, "the unlogged table public.loose");
+}
+
+/// Hazard H-R3.
+#[test]
+fn a_merge_follows_each_row_through_later_work() {
+    let cluster = Cluster::start(&[]);
+    cluster.sql(
+        "main",
+        "CREATE TABLE t (id int PRIMARY KEY, v text, note text UNIQUE);
+         INSERT INTO t SELECT n, 'v' || n, n FROM generate_series(1, 4) n",
+    );
+    let mistake = commit(&cluster, "UPDATE t SET v = 'oops'; INSERT INTO t VALUES (5, 'oops', 5)");
+    let merge = format!("{mistake} --merge");
+    cluster.sql("main", "DELETE FROM t WHERE id = 1");
+    cluster.sql("main", "VACUUM t");
+    cluster.sql("main", "INSERT INTO t VALUES (1, 'oops', 'another')");
+    cluster.sql("main", "UPDATE t SET note = 'later' WHERE id = 2");
+    cluster.sql("main", "BEGIN; DELETE FROM t WHERE id = 2; ROLLBACK");
+    let swap = "UPDATE t SET id = -id WHERE id IN (3, 4); UPDATE t SET id = 7 + id WHERE id < 0";
+    let swap = commit(&cluster, swap);
+    is_not_undone(&cluster, &merge, "(3) has another key now");
+    undo(&cluster, &swap);
+    let touch = commit(&cluster, "UPDATE t SET v = 'used' WHERE id = 5");
+    is_not_undone(&cluster, &merge, &format!("the newest first: {touch}"));
+    undo(&cluster, &touch);
+
+    undo(&cluster, &merge);
+    assert_eq!(rows(&cluster, "t"), "(1,oops,another) (2,v2,later) (3,v3,3) (4,v4,4)");
+    let rename = commit(&cluster, "UPDATE t SET note = 'x' WHERE id = 4");
+    cluster.sql("main", "INSERT INTO t VALUES (6, '', 4)");
+    is_not_undone(&cluster, &rename, "(note)=(4) already exists");
+    cluster.sql("main", "UPDATE t SET v = 'w' WHERE id = 4");
+    cluster.sql("main", "VACUUM FULL t");
+    is_not_undone(&cluster, &format!("{rename} --merge --force"), "it was rewritten");
 }
 
 /// Hazards H-R4 and H-R5.

@@ -4,6 +4,7 @@ pub mod blocks;
 pub mod event;
 pub mod halving;
 pub mod history;
+pub mod lineage;
 pub mod pairs;
 pub mod print;
 pub mod relations;

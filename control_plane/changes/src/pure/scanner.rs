@@ -107,6 +107,11 @@ pub fn is_commit(raw: &RawRecord) -> bool {
     manager == rmgr::XACT && matches!(info & XACT_MASK, xact::COMMIT | xact::COMMIT_PREPARED)
 }
 
+/// Whether an update of this `kind` may have given its row another key.
+pub fn may_change_key(update: &Record, kind: u8) -> Result<bool, Short> {
+    Ok(kind != heap::HOT_UPDATE && update.main.get(6).ok_or(Short)? & KEYS_UPDATED != 0)
+}
+
 /// Whether the id `one` is older than `other`. Ids wrap around.
 fn precedes(one: Xid, other: Xid) -> bool {
     (one.wrapping_sub(other) as i32) < 0
@@ -267,8 +272,7 @@ impl Scanner {
             (_, heap::DELETE) => writes.deletes += 1,
             _ => {
                 writes.updates += 1;
-                writes.may_change_keys |=
-                    kind != heap::HOT_UPDATE && field(6)?.u8()? & KEYS_UPDATED != 0;
+                writes.may_change_keys |= may_change_key(record, kind)?;
             }
         }
         Ok(())

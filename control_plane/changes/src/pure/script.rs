@@ -132,8 +132,18 @@ struct Part {
     matched: u64,
     /// See [`Script::expect_written`].
     expected: Option<i64>,
-    /// See [`Script::note_writes`].
-    may_have_passed_keys: bool,
+    /// Why its keys do not tell which row is which, so that rows cannot be merged.
+    doubt: Option<&'static str>,
+    /// How many of its rows have left their keys.
+    departures: usize,
+}
+
+/// A row of the commit that later work has deleted, or has given another key.
+pub struct Departure {
+    /// The key that it had, as [`key_of`] prints it.
+    pub key: String,
+    /// It is still there.
+    pub has_moved: bool,
 }
 
 /// What a commit's updates have done to the keys of a table.
@@ -206,7 +216,8 @@ END\n",
     pub fn add_table(&mut self, table: &Table, written: BTreeSet<Oid>) -> String {
         let mut text = if self.is_empty() { self.begin() } else { self.flush(0) };
         let own = format!("varve_{}", self.parts.len() + 1);
-        let part = Part { table: table.clone(), own, written, ..Part::default() };
+        let doubt = table.details.key.is_empty().then_some("it has no key");
+        let part = Part { table: table.clone(), own, written, doubt, ..Part::default() };
         text += "\n";
         text +=
             &comment(&format!("{}: its rows before and after the commit.", table.relation.name));
@@ -221,6 +232,10 @@ END\n",
                 table.source()
             );
         }
+        text += &format!(
+            "CREATE TEMP TABLE {}_left (key pg_catalog.text, has_moved boolean) ON COMMIT DROP;\n",
+            part.own
+        );
         self.parts.push(part);
         text
     }
@@ -264,7 +279,44 @@ END\n",
             if gone + writes.inserts > 0
                 || writes.updates > rows
                 || part.table.details.has_deferrable_key);
-        part.may_have_passed_keys = part.matched > 0 && (has_reused_keys || has_moved_keys);
+        if part.matched > 0 && (has_reused_keys || has_moved_keys) {
+            self.forbid_merge("this commit may have given one row's key to another");
+        }
+    }
+
+    /// Lets the rows of the last table be conflicts unless they are as the commit has left them.
+    pub fn forbid_merge(&mut self, why: &'static str) {
+        self.parts.last_mut().into_iter().for_each(|part| part.doubt = Some(why));
+    }
+
+    /// Adds rows of the last table whose keys may now belong to others.
+    pub fn add_departures(&mut self, rows: &[Departure]) -> String {
+        let Some(part) = self.parts.last_mut() else { return String::new() };
+        part.departures += rows.len();
+        let row = |own: &Departure| format!("({}, {})", constant(Some(&own.key)), own.has_moved);
+        let rows = Vec::from_iter(rows.iter().map(row)).join(",\n    ");
+        format!("INSERT INTO pg_temp.{}_left VALUES\n    {rows};\n", part.own)
+    }
+
+    /// What to do about conflicts.
+    fn advice(&self) -> String {
+        let Target { merge, later_commits, .. } = &self.target;
+        let mut advice = String::from("If this undo has run already, nothing more is needed. ");
+        if !merge {
+            advice += "Otherwise try --merge, which accepts rows that have this commit's values \
+                       again, and in other rows that it has updated reverts the columns that still \
+                       have its value. ";
+        }
+        for Part { table, doubt, .. } in &self.parts {
+            let name = &table.relation.name;
+            advice.extend(doubt.map(|why| {
+                format!("In {name}, --merge cannot tell which row is which, since {why}. ")
+            }));
+        }
+        format!(
+            "{advice}For tables with a key, you can undo the later commits first, and then this \
+             one with --merge. They are among those of '{later_commits}'"
+        )
     }
 
     /// The last table must still have `count` rows that the commit has written (hazard H-R3).
@@ -296,21 +348,6 @@ END\n",
         let order = Vec::from_iter(order).join(",\n                ");
         let writes = writes.iter().map(|(_, name, statement)| format!("{name} AS ({statement})"));
 
-        let mut advice = format!(
-            "If this undo has run already, nothing more is needed. Otherwise undo those later \
-             commits first, which are among those of '{}'",
-            target.later_commits
-        );
-        if let Some(Part { table, .. }) = parts.iter().find(|part| part.may_have_passed_keys) {
-            advice += &format!(
-                ". This commit may have given the key of one row of {} to another, so --merge \
-                 cannot tell which row is which there",
-                table.relation.name
-            );
-        } else if !target.merge {
-            advice += ". In rows that this commit has updated, --merge reverts the columns that \
-                       still have its value";
-        }
         let values = [
             ("xids", Vec::from_iter(target.xids.iter().map(Xid::to_string)).join(",")),
             ("roots", each(&|part| constant(Some(&part.table.relation.name)), ", ")),
@@ -318,11 +355,8 @@ END\n",
             ("sources", each(&|part| part.table.source(), ", ")),
             ("files", each(&Part::check_files, "\n    ")),
             ("force", target.force.to_string()),
-            (
-                "checks",
-                each(&|part| part.check_rows(target.merge && !part.may_have_passed_keys), "\n    "),
-            ),
-            ("advice", constant(Some(&advice))),
+            ("checks", each(&|part| part.check_rows(target.merge), "\n    ")),
+            ("advice", constant(Some(&self.advice()))),
             ("usual_path", USUAL_PATH.into()),
             ("own_path", OWN_PATH.into()),
             ("counted", COUNTED.into()),
@@ -348,6 +382,12 @@ fn advance(Sequence { name, value }: &Sequence) -> String {
 fn text_of<'a>(alias: &str, columns: impl IntoIterator<Item = &'a Column>) -> String {
     let names = columns.into_iter().map(|own| format!("{alias}.{}", identifier(&own.name)));
     format!("pg_catalog.format('%s', ROW({}))", Vec::from_iter(names).join(", "))
+}
+
+/// The text of the key of the row `alias` of a `table`.
+pub fn key_of(Table { details, .. }: &Table, alias: &str) -> String {
+    let is_in_key = |own: &&Column| details.key.iter().any(|key| key.column == own.name);
+    text_of(alias, details.columns.iter().filter(is_in_key))
 }
 
 impl Part {
@@ -387,10 +427,12 @@ impl Part {
         format!(
             "
     INSERT INTO pg_temp.varve_conflicts
-        SELECT {}, 'a row that took the place of an equal one', 'was written or deleted', NULL
-        WHERE (SELECT count(*) FROM {} t WHERE t.xmin = ANY (xids)) <> {count};",
-            constant(Some(&self.table.relation.name)),
-            self.table.source()
+        SELECT {name}, 'has a row that this commit has written with the values of another or its '
+            'own, and that', 'was written or deleted since', NULL
+        WHERE NOT EXISTS (SELECT FROM pg_temp.varve_conflicts c WHERE c.name = {name})
+            AND (SELECT count(*) FROM {} t WHERE t.xmin = ANY (xids)) <> {count};",
+            self.table.source(),
+            name = constant(Some(&self.table.relation.name))
         )
     }
 
@@ -415,14 +457,15 @@ impl Part {
 
     /// Finds the present rows, their conflicts, and how many will be written.
     fn check_rows(&self, merge: bool) -> String {
-        let Part { own, counts: [old, new], table, .. } = self;
+        let Part { own, counts: [old, new], departures, table, .. } = self;
         let name = constant(Some(&table.relation.name));
         let find = if table.details.key.is_empty() { self.by_text() } else { self.by_key(merge) };
         format!(
             "IF (SELECT count(*) FROM pg_temp.{own}_old) <> {old}
         OR (SELECT count(*) FROM pg_temp.{own}_new) <> {new}
+        OR (SELECT count(*) FROM pg_temp.{own}_left) <> {departures}
     THEN RAISE 'some rows of this script were not loaded'; END IF;
-    ANALYZE pg_temp.{own}_old (varve_row), pg_temp.{own}_new (varve_row);
+    ANALYZE pg_temp.{own}_old (varve_row), pg_temp.{own}_new (varve_row), pg_temp.{own}_left;
     {find}
     ANALYZE pg_temp.{own}_now (varve_row, is_inserted);
     INSERT INTO pg_temp.varve_undone SELECT {name},
@@ -435,7 +478,8 @@ impl Part {
     }
 
     /// For a table with a key. `reverts` tells which of the updated columns still have the value
-    /// that the commit has given them.
+    /// that the commit has given them. The row with the key of one that has left is another row,
+    /// unless it equals that in all columns.
     fn by_key(&self, merge: bool) -> String {
         let Part { own, table, .. } = self;
         let source = table.source();
@@ -447,8 +491,10 @@ impl Part {
             });
             Vec::from_iter(tests).join(" AND ")
         };
-        let is_in_key = |own: &&Column| table.details.key.iter().any(|key| key.column == own.name);
-        let key = |alias| text_of(alias, self.columns().filter(is_in_key));
+        let [old_key, new_key] = ["o", "n"].map(|alias| key_of(table, alias));
+        let is_equal =
+            format!("{} = {}", text_of("t", self.columns()), text_of("n", self.columns()));
+        let may_differ = merge && self.doubt.is_none();
         let compare = |test: &str| {
             let one = |own| {
                 let [old, new, present] = ["o", "n", "t"].map(|alias| text_of(alias, [own]));
@@ -461,29 +507,26 @@ impl Part {
         format!(
             "CREATE TEMP TABLE {own}_now ON COMMIT DROP AS
         SELECT n.varve_row, t.tableoid AS leaf, t.ctid AS place, t.xmin AS writer,
-            NOT {is_updated} AS is_inserted,
-            t.ctid IS NOT NULL AND t.xmin = ANY (xids) AND {} = {} AS is_untouched,
+            NOT {is_updated} AS is_inserted, coalesce(l.has_moved, false) AS has_moved,
+            t.ctid IS NOT NULL AND (t.xmin = ANY (xids) OR {merge}) AND {is_equal} AS is_untouched,
             CASE WHEN {is_updated} AND t.ctid IS NOT NULL THEN ARRAY[{}]::boolean[] END AS reverts,
             {is_updated} AND (t.ctid IS NULL OR true = ANY (ARRAY[{}]::boolean[])) AS is_kept
         FROM pg_temp.{own}_new n LEFT JOIN pg_temp.{own}_old o ON o.varve_row = n.varve_row
-            LEFT JOIN {source} t ON {};
+            LEFT JOIN pg_temp.{own}_left l ON l.key = {new_key}
+            LEFT JOIN {source} t ON {} AND (l.key IS NULL OR {is_equal});
     INSERT INTO pg_temp.varve_conflicts
-        SELECT {name}, {}, CASE WHEN x.place IS NULL THEN 'was deleted' ELSE 'was written' END,
-            x.writer
+        SELECT {name}, {new_key}, CASE WHEN x.has_moved THEN 'has another key now'
+            WHEN x.place IS NULL THEN 'was deleted' ELSE 'was written' END, x.writer
         FROM pg_temp.{own}_now x JOIN pg_temp.{own}_new n ON n.varve_row = x.varve_row
-        WHERE NOT x.is_untouched AND (x.is_inserted OR NOT {merge})
-        UNION ALL SELECT {name}, {}, 'exists again', t.xmin
+        WHERE NOT x.is_untouched AND (x.is_inserted OR x.has_moved OR NOT {may_differ})
+        UNION ALL SELECT {name}, {old_key}, 'exists again', t.xmin
         FROM pg_temp.{own}_old o JOIN {source} t ON {}
         WHERE NOT EXISTS (SELECT FROM pg_temp.{own}_now x WHERE x.varve_row = o.varve_row)
             AND NOT EXISTS (SELECT FROM pg_temp.{own}_now x
                 WHERE x.is_inserted AND x.leaf = t.tableoid AND x.place = t.ctid);",
-            text_of("t", self.columns()),
-            text_of("n", self.columns()),
             compare("="),
             compare("<>"),
             same_key("n"),
-            key("n"),
-            key("o"),
             same_key("o")
         )
     }
@@ -608,6 +651,7 @@ mod tests {
         let is_merged = |rows: [usize; 3], [inserts, updates, deletes]: [u64; 3], keys| {
             let mut script = Script::new(target(""));
             script.add_table(&Table::default(), BTreeSet::new());
+            script.parts[0].doubt = None;
             let kinds = [[None, Some(vec![])], [Some(vec![]), Some(vec![])], [Some(vec![]), None]];
             for (sides, count) in kinds.iter().zip(rows) {
                 (0..count).for_each(|_| drop(script.add_row(sides.clone(), 0)));
@@ -616,7 +660,7 @@ mod tests {
                 &TableWrites { inserts, updates, deletes, ..Default::default() },
                 keys,
             );
-            !script.parts[0].may_have_passed_keys
+            script.parts[0].doubt.is_none()
         };
         let in_doubt = |rows| Keys::InDoubt { rows };
 
@@ -644,7 +688,10 @@ mod tests {
         let statements = pgformat::sql::statements(&text);
         let first =
             statements.iter().map(|one| one.words[0].as_str()).filter(|word| *word != "SET");
-        assert_eq!(Vec::from_iter(first), ["BEGIN", "DO", "CREATE", "CREATE", "INSERT", "DO"]);
+        assert_eq!(
+            Vec::from_iter(first),
+            ["BEGIN", "DO", "CREATE", "CREATE", "CREATE", "INSERT", "DO"]
+        );
         assert!(text.contains(&format!("LOCK TABLE ONLY {}", table.relation.name)));
     }
 }

@@ -26,8 +26,8 @@ BEGIN
     END LOOP;
     {files}
     IF moved <> '{}' AND NOT {force} THEN
-        RAISE 'since that commit, % has got other columns or new files, so its old values may mean '
-            'something else now. If they do not, as after VACUUM FULL, add --force',
+        RAISE 'since that commit, % has got other columns, partitions or files, so its old values '
+            'may mean something else now. If they do not, as after VACUUM FULL, add --force',
             (SELECT string_agg(DISTINCT name, ', ') FROM unnest(moved) name);
     END IF;
 
