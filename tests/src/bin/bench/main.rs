@@ -83,7 +83,7 @@ enum Part {
     Getpage,
     /// The pageserver catching up with WAL.
     Ingest,
-    /// pgbench for minutes, with the slowest transactions and a chart. Takes a quarter of an hour.
+    /// pgbench for minutes, with the slowest transactions and a chart. Takes ten minutes.
     Sustained,
     /// `pgbench -i`.
     Load,
@@ -168,7 +168,7 @@ const REAL: Size = Size {
     rounds: 5,
     samples: 2000,
     seconds: 2,
-    sustained_seconds: 180,
+    sustained_seconds: 120,
     scale: 20,
     restores: 5000,
     wants_quiet: true,
