@@ -48,8 +48,9 @@ impl Catalog {
     }
 
     /// Keeps a copy of a cluster from all that its original may still do. `random` sets the two
-    /// apart.
+    /// apart. Operations are forgotten without a cleanup, since their files are the original's.
     pub fn put_on_hold(&mut self, random: u64, since: Timestamp) -> Result<(), CatalogError> {
+        self.operations = Default::default();
         self.first.hold = Some(Hold { since, original: None });
         for mut project in Vec::from_iter(self.projects.all().cloned()) {
             let original = project.system.hold.and_then(|hold| hold.original);

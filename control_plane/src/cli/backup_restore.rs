@@ -51,12 +51,12 @@ pub struct Filled {
 
 /// Fills the store at `url`, and gives the cluster that `dir` will have its keys.
 pub fn fill(dir: &Path, url: &str, source: &Source<'_>) -> anyhow::Result<Filled> {
-    ensure!(
-        !shares_place(&source.access, url),
-        "a restore only reads {}: name another place with --object-store",
-        source.access.url
-    );
     block_on(async {
+        ensure!(
+            !shares_place(&source.access, url).await,
+            "a restore only reads {}: name another place with --object-store",
+            source.access.url
+        );
         let repository = backup_source::open(&source.access).await?;
         let backup = Backup::find(repository, source.at).await?;
         source.project.map(|name| backup.entry(name)).transpose()?;

@@ -1,51 +1,88 @@
 //! The first start of a copy of a cluster's directory, while its original still exists.
 //!
-//! Both would write to one store of backups, and follow their sources through the same slots. So
-//! such a copy is put on hold, as a cluster is that was restored from a backup.
+//! Both would write to one store of backups, and use the same slots on other servers. So such a copy
+//! is put on hold, as a cluster is that was restored from a backup. Only its running Postgres can
+//! tell whether it has subscriptions, so a copy that shares nothing is released after its start.
 //!
 //! # Crash story
 //! The hold is written before the directory records its new place. After a crash in between, the
-//! next start notices the copy again, and repeats this.
+//! next start notices the copy again, and repeats this. After a later one the hold stays, and
+//! `varve status` says how to end it.
+
+use std::time::Duration;
 
 use catalog::Catalog;
 use catalog::store::catalog_store::CatalogStore;
+use control::backups::hold::{Resume, Resumed};
+use indicatif::ProgressBar;
 use jiff::Timestamp;
 use node::directory::cluster::Cluster;
 use node::directory::settings;
 
-use crate::cli::{block_on, warn};
+use crate::cli::{Session, block_on, warn};
 
-/// Puts the stopped `cluster` on hold if it is such a copy, and has backups or imported projects.
-/// Call this before [`Cluster::adopt_edits`].
-pub fn hold(cluster: &Cluster) -> anyhow::Result<()> {
+/// A copy that has just been put on hold.
+#[must_use]
+pub struct Held {
+    /// Its catalog has no backups, no imports and no earlier hold.
+    may_be_independent: bool,
+    /// What to tell if the hold stays.
+    notice: String,
+}
+
+/// Puts the stopped `cluster` on hold if it is such a copy. Call this before
+/// [`Cluster::adopt_edits`].
+pub fn hold(cluster: &Cluster) -> anyhow::Result<Option<Held>> {
     let Some(original) = settings::original_of(&cluster.dir, &cluster.settings) else {
-        return Ok(());
+        return Ok(None);
     };
     // Otherwise the hold would be written to the original's catalog.
     settings::check_not_shared(&cluster.dir, &cluster.settings)?;
 
-    let is_held = block_on(async {
+    let notice = format!(
+        "this is a copy of the cluster in {}, so its backups, refreshes, following, expiry, \
+         subscriptions and pg_cron are on hold. Once the original is gone, 'varve backup resume' \
+         turns them on",
+        original.display()
+    );
+    block_on(async {
         let bucket = bucket::open(&cluster.settings.object_store).await?;
         let tenant_id = cluster.settings.tenant_id;
         let store = CatalogStore::unread(bucket, tenant_id, cluster.catalog_version_file());
         store.catch_up().await?;
+        // Such a catalog has to be migrated before it can be changed.
+        if !store.exists().await || store.get().await?.predates_nodes() {
+            return Ok(None);
+        }
         let hold = |catalog: &mut Catalog| {
-            let has_imports = catalog.projects.all().any(|project| project.import.is_some());
-            let is_shared = catalog.backups.is_some() || has_imports;
-            if is_shared {
-                catalog.put_on_hold(rand::random(), Timestamp::now())?;
-            }
-            Ok(is_shared)
+            let may_be_independent = catalog.backups.is_none()
+                && catalog.projects.all().all(|project| project.import.is_none())
+                && catalog.projects_on_hold().next().is_none();
+            catalog.put_on_hold(rand::random(), Timestamp::now())?;
+            Ok(may_be_independent)
         };
-        anyhow::Ok(store.exists().await && store.update_if(hold).await?)
-    })?;
-    if is_held {
-        warn(format_args!(
-            "this is a copy of the cluster in {}, so its backups, refreshes, following, expiry, \
-             subscriptions and pg_cron are on hold. Once the original is gone, 'varve backup \
-             resume' turns them on",
-            original.display()
-        ));
+        Ok(Some(Held { may_be_independent: store.update(hold).await?, notice }))
+    })
+}
+
+impl Held {
+    /// Leaves the hold in place, and says so.
+    pub fn keep(self) {
+        warn(self.notice);
     }
-    Ok(())
+
+    /// Ends the hold of the started copy, unless it shares something with its original.
+    pub fn end_if_independent(self, session: &Session) {
+        if !self.may_be_independent {
+            return self.keep();
+        }
+        let spinner = ProgressBar::new_spinner().with_message("looking for subscriptions");
+        spinner.enable_steady_tick(Duration::from_millis(100));
+        let resumed = session.block_on(session.api.post("/v1/backup/resume", &Resume::default()));
+        spinner.finish_and_clear();
+        match resumed {
+            Ok(Resumed { warnings, .. }) => warnings.iter().for_each(warn),
+            Err(_) => self.keep(),
+        }
+    }
 }

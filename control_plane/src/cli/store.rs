@@ -95,7 +95,9 @@ impl Store {
                 "another command has started the cluster meanwhile"
             );
             cluster.change_setting("object_store", &new)?;
-            copied_cluster::hold(&Cluster::open_as_edited(&cluster.dir)?)?;
+            if let Some(held) = copied_cluster::hold(&Cluster::open_as_edited(&cluster.dir)?)? {
+                held.keep();
+            }
             Cluster::adopt_edits(&cluster.dir).map(drop)
         });
         if was_running {
@@ -145,6 +147,14 @@ async fn copy(cluster: &Cluster, url: &str, is_stopped: bool) -> anyhow::Result<
         !catalogs.get().await?.predates_nodes(),
         "an earlier version has run this cluster last: 'varve down' and 'varve up' come first"
     );
+    if let Some(backups) = &catalogs.get().await?.backups {
+        let backups = backup::Access { url: backups.url.clone(), ..Default::default() };
+        ensure!(
+            !control::backups::shares_place(&backups, url).await,
+            "the backups in {} would be lost together with {url}: name another place",
+            backups.url
+        );
+    }
     bucket::probe(&*target).await?;
     for versions in ["catalog", "roster"] {
         check_not_newer(&*source, &*target, &format!("{tenant_id}/{versions}/")).await?;

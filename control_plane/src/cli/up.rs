@@ -32,6 +32,7 @@ use wire::problems::ProblemCode;
 
 use crate::cli::backup_source::{self, Secrets};
 use crate::cli::connection_string::with_right_password;
+use crate::cli::copied_cluster::Held;
 use crate::cli::down::Down;
 use crate::cli::restore::{self, Origin, RestoredBranch};
 use crate::cli::{
@@ -250,7 +251,8 @@ impl Up {
     /// Starts the cluster, and prints only warnings.
     pub fn start(&self, options: &Options) -> anyhow::Result<Ready> {
         let is_new = !Cluster::exists(&options.dir);
-        let cluster = self.apply_listen(self.open_or_create(options)?)?;
+        let (cluster, held) = self.open_or_create(options)?;
+        let cluster = self.apply_listen(cluster)?;
         if is_new || self.foreground {
             doctor::lack_of_fuse(&cluster).inspect(|lack| warn(lack));
         }
@@ -319,6 +321,9 @@ impl Up {
             main => main?.connection_string,
         };
         let _ = std::fs::remove_file(options.dir.join(MOVING_FILE));
+        if let Some(held) = held {
+            held.end_if_independent(&session);
+        }
 
         let url = match url {
             Some(url) if !is_new && !self.foreground => {
@@ -375,10 +380,10 @@ impl Up {
         }
     }
 
-    fn open_or_create(&self, options: &Options) -> anyhow::Result<Cluster> {
+    fn open_or_create(&self, options: &Options) -> anyhow::Result<(Cluster, Option<Held>)> {
         let dir = &options.dir;
         if !Cluster::exists(dir) {
-            return Cluster::create(dir, &self.new_cluster());
+            return Ok((Cluster::create(dir, &self.new_cluster())?, None));
         }
 
         let mut cluster = Cluster::open_as_edited(dir)?;
@@ -415,9 +420,9 @@ impl Up {
         }
         confirm::ask(options, || self.loss_of_history(&cluster))?;
         warn_of_other_owner(&cluster);
-        copied_cluster::hold(&cluster)?;
+        let held = copied_cluster::hold(&cluster)?;
         self.change_settings(&cluster)?;
-        Cluster::adopt_edits(dir)
+        Ok((Cluster::adopt_edits(dir)?, held))
     }
 
     /// Describes the history that this start deletes. The retention period may be shortened by

@@ -64,6 +64,9 @@ fn a_cluster_comes_back_beside_its_original_with_its_passwords_and_its_past() {
     cluster.varve(&["project", "create", "feed", "--superuser"]);
     cluster.sql("feed:main", SUBSCRIBE);
     let api_key = cluster.json(&["api-key", "create", "admin", "--cluster"]);
+    cluster.varve(&["project", "create", "gone"]);
+    insert(&cluster, "gone:main", 1);
+    cluster.varve(&["project", "delete", "gone"]);
     cluster.varve(&["backup", "set", &store, "--every", "1h", "--key-file", &key]);
     // This one waits for the archive.
     cluster.varve(&["backup", "now"]);
@@ -103,9 +106,10 @@ fn a_cluster_comes_back_beside_its_original_with_its_passwords_and_its_past() {
     assert!(copy.refused(&["backup", "resume"]).1.contains("since the backup: s on 'feed:main'"));
     copy.sql("feed:main", "ALTER SUBSCRIPTION s DISABLE");
     copy.sql("dev", "ALTER SUBSCRIPTION s ENABLE");
+    let way = copy.way("dev");
     copy.varve(&["endpoint", "stop", "dev"]);
     assert!(copy.refused(&["backup", "resume"]).1.contains("since the backup: s on 'dev'"));
-    copy.way("dev").is_refused_with("is stopped");
+    way.is_refused_with("is stopped");
     copy.varve(&["endpoint", "start", "dev"]);
     back_up(&cluster, &["main"]);
     let (_, message) = copy.refused(&["backup", "resume"]);
@@ -153,8 +157,10 @@ fn one_project_comes_back_and_a_backup_is_verified_and_mends_the_first_store() {
     );
     assert_eq!(cluster.json(&["backup", "resume"])["projects"], json!([]), "their originals run");
     // A branch that has no node is asked too.
-    let (_, message) = cluster.refused(&["backup", "resume", "--project", "first"]);
-    assert!(message.contains("s on 'first:kid'"), "{message}");
+    let resume = ["backup", "resume", "--project", "first"];
+    assert!(cluster.refused(&resume).1.contains("s on 'first:kid'"));
+    cluster.sql("first:kid", "ALTER SUBSCRIPTION s DISABLE");
+    assert!(cluster.refused(&resume).1.contains("slot_name = NONE"));
     assert_eq!(cluster.json(&["backup", "resume", "--project", "old"])["projects"], json!(["old"]));
     let read = format!("SELECT pg_ls_dir('{store}/data')");
     assert!(

@@ -6,6 +6,8 @@ use std::process::Command;
 use harness::Cluster;
 use harness::source::{SLOTS, Source};
 
+const WORKERS: &str = "SHOW max_logical_replication_workers";
+
 fn copy_of(cluster: &Cluster) -> PathBuf {
     cluster.varve(&["down"]);
     let copy = cluster.dir.with_file_name("copy");
@@ -45,6 +47,7 @@ fn a_copied_or_renamed_directory_uses_its_own_objects_and_git_takes_none() {
     assert!(cluster.refused(&["up"]).1.contains("safekeeper-1 is a link"));
     std::fs::remove_file(&link).and_then(|()| std::fs::rename(aside, link)).expect("its own");
     cluster.varve(&["up"]);
+    assert_ne!(cluster.sql("main", WORKERS), "0", "it shares nothing with its original");
     cluster.sql("main", "DROP TABLE t");
     cluster.varve(&["branch", "delete", "dev", "--yes"]);
     cluster.varve(&["down", "--delete", "--yes"]);
@@ -54,6 +57,16 @@ fn a_copied_or_renamed_directory_uses_its_own_objects_and_git_takes_none() {
     std::fs::rename(original, &cluster.dir).expect("a new name");
     cluster.varve(&["up"]);
     assert_eq!([cluster.sql("main", "TABLE t"), cluster.sql("dev", "TABLE t")], ["1", "1"]);
+
+    // A copy would take the changes of a subscription away from its original.
+    cluster.sql(
+        "dev",
+        "CREATE SUBSCRIPTION s CONNECTION 'host=/nowhere' PUBLICATION p WITH (connect = off);
+         ALTER SUBSCRIPTION s ENABLE",
+    );
+    cluster.dir = copy_of(&cluster);
+    cluster.varve(&["up"]);
+    assert_eq!(cluster.sql("dev", WORKERS), "0");
 }
 
 #[test]
@@ -84,6 +97,7 @@ fn a_copy_does_not_start_on_the_store_of_its_original() {
     cluster.sql("main", "CREATE TABLE t AS SELECT 1");
     let backups = cluster.dir.with_file_name("backups").display().to_string();
     cluster.varve(&["backup", "set", &backups, "--every", "1h"]);
+    assert!(cluster.refused(&["store", "move", &backups]).1.contains("lost together"));
 
     let copy = copy_of(&cluster);
     let original = std::mem::replace(&mut cluster.dir, copy);

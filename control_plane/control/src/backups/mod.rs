@@ -11,6 +11,7 @@ pub mod project;
 pub mod repair;
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use backup::{Access, BackupError, Key, RecordName, Repository};
 use bucket::Credentials;
@@ -24,11 +25,14 @@ use node::directory::private_files::make_private_dir;
 use node::shared::blocking;
 use node::shared::state::SharedState;
 use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
 use types::TenantId;
 use wire::http::{ApiError, ErrorCode};
 
 use crate::branches::retention_settings::check_seconds;
 
+/// Longest that a check waits for a store, which may be gone.
+const LOOK_TIMEOUT: Duration = Duration::from_secs(10);
 const EVERY_SECONDS_DEFAULT: u64 = 300;
 const KEEP_SECONDS_DEFAULT: u64 = 30 * 24 * 3600;
 
@@ -252,9 +256,27 @@ fn overlap(one: &str, other: &str) -> bool {
 
 /// Whether the store of the backups is the cluster's store at `own`, a part of it, or has it as a
 /// part. In doubt they are on the same server.
-pub fn shares_place(backups: &Access, own: &str) -> bool {
-    let server = bucket::server_of(&backups.url, backups.credentials.as_ref());
-    overlap(&backups.url, own) && (server.is_none() || server == bucket::server_of(own, None))
+pub async fn shares_place(backups: &Access, own: &str) -> bool {
+    let credentials = backups.credentials.as_ref();
+    let server = bucket::server_of(&backups.url, credentials);
+    if !overlap(&backups.url, own) {
+        return false;
+    } else if server.is_none() || server == bucket::server_of(own, None) {
+        return true;
+    }
+    // One server may have two names. Both then show the same objects.
+    let first_key = async |url: &str, credentials: Option<&Credentials>| {
+        let listing =
+            async { bucket::open_with(url, credentials).await.ok()?.list("", 1).await.ok() };
+        timeout(LOOK_TIMEOUT, listing).await.ok()??.pop()
+    };
+    for url in [own, &backups.url] {
+        let key = first_key(url, None).await;
+        if key.is_some() && key == first_key(url, credentials).await {
+            return true;
+        }
+    }
+    false
 }
 
 /// The URL of the store that `new` names, if the caller may name it.
@@ -276,13 +298,17 @@ fn check_store(state: &SharedState, new: &SetBackups, is_remote: bool) -> Result
     Ok(url)
 }
 
-fn check_apart(state: &SharedState, access: &Access) -> Result<(), ApiError> {
+async fn check_apart(state: &SharedState, access: &Access) -> Result<(), ApiError> {
     let own_dir = format!("file://{}", state.cluster.dir.display());
-    let places = [&state.cluster.settings.object_store, &own_dir];
-    let Some(own) = places.into_iter().find(|own| shares_place(access, own)) else { return Ok(()) };
-    let message =
-        format!("backups in {} would be lost together with {own}: name another place", access.url);
-    Err(ApiError::bad_request(ErrorCode::RequestMalformed, message))
+    for own in [&state.cluster.settings.object_store, &own_dir] {
+        if shares_place(access, own).await {
+            let url = &access.url;
+            let message =
+                format!("backups in {url} would be lost together with {own}: name another place");
+            return Err(ApiError::bad_request(ErrorCode::RequestMalformed, message));
+        }
+    }
+    Ok(())
 }
 
 /// Names the store of the backups, and asks for one. `is_remote` tells that the caller has no
@@ -307,7 +333,7 @@ pub async fn set(
     };
     let credentials = new.credentials.or(known.credentials.filter(|_own| known.url == url));
     let access = Access { url, credentials, key: new.key.or(known.key) };
-    check_apart(state, &access)?;
+    check_apart(state, &access).await?;
     // After a refusal the caller may drop a new key, so none may follow the claim for that key.
     let secrets = encrypt_secrets(&access, *state.node.password_key.lock(), catalog.tenant_id)
         .map_err(|error| ApiError::conflict(ErrorCode::Conflict, error.to_string()))?;
@@ -366,7 +392,7 @@ pub async fn request(state: &SharedState, now: BackUpNow) -> Result<BackupStatus
     let ask = |catalog: &mut Catalog| {
         let settings = catalog.backups.as_mut().ok_or_else(are_off)?;
         if settings.is_on_hold {
-            let message = "the original of this restored cluster may still make its backups there. \
+            let message = "the original of this copy of a cluster may still make its backups there. \
                            Run 'varve backup resume' if it is gone, or name another store with \
                            'varve backup set'";
             return Err(ApiError::conflict(ErrorCode::BackupsOff, message));

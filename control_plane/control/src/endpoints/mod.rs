@@ -306,7 +306,7 @@ pub fn check_may_call_source(catalog: &Catalog, project: &str) -> Result<(), Api
         return Ok(());
     }
     let message = format!(
-        "'{project}' comes from a backup, and calls its source only after 'varve backup resume \
+        "'{project}' is a copy on hold, and calls its source only after 'varve backup resume \
          --project {project}'. Its replicas and branches can be used now"
     );
     Err(ApiError::conflict(ErrorCode::Conflict, message))
