@@ -15,7 +15,8 @@ use crate::pure::relations::{Meaning, Relations};
 use crate::pure::scanner::{Commit, Step, Work, Writes};
 use crate::view::{View, no_database};
 
-/// The id of `pg_type`. A new table inserts there, a renamed one updates, and `TRUNCATE` does neither.
+/// The id of `pg_type`. A new table inserts there, a renamed one updates, and `TRUNCATE` does
+/// neither.
 const PG_TYPE: Oid = 1247;
 
 /// Which commits are wanted.

@@ -3,7 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use types::{FileTag, Xid};
+use types::{FileTag, Oid, Xid};
+use wire::client::Row;
 use wire::http::ApiError;
 
 use crate::cluster::{Cluster, Moment};
@@ -12,7 +13,7 @@ use crate::log::{Log, damaged};
 use crate::output::Output;
 use crate::pure::lineage::{self, Lineage, Place};
 use crate::pure::relations::Table;
-use crate::pure::script::{Departure, key_of};
+use crate::pure::script::{Departure, Fate, key_of};
 use crate::view::{Reader, View, failed};
 
 /// The most places of rows that are followed. They take about 500 MB.
@@ -78,19 +79,26 @@ impl<'a> Later<'a> {
             let Some(lineage) = self.lineages.remove(&file) else {
                 return Ok(Err("later work has written too many of its rows"));
             };
-            for rows in Vec::from_iter(lineage.rows_in_doubt()).chunks(BATCH_ROWS) {
+            let indexes = unique_indexes(after, leaf.oid).await?;
+            let traces =
+                lineage.traces(indexes.is_subset(&unique_indexes(present, leaf.oid).await?));
+            for rows in Vec::from_iter(traces).chunks(BATCH_ROWS) {
                 let origins = rows.iter().map(|(origin, _)| origin);
                 let mut then = keys(after, (table, &leaf.name), origins, &is_written).await?;
                 let rows =
                     rows.iter().filter_map(|(own, all)| Some((then.remove(&tid(own))?, all)));
                 let rows = Vec::from_iter(rows);
-                let versions = rows.iter().flat_map(|(_, versions)| *versions);
+                let versions = rows.iter().flat_map(|(_, trace)| &trace.versions);
                 let now = keys(present, (table, &name), versions, "true").await?;
-                for (key, versions) in rows {
-                    let key_now = versions.iter().find_map(|place| now.get(&tid(place)));
-                    if key_now != Some(&key) {
-                        departures.push(Departure { has_moved: key_now.is_some(), key });
-                    }
+                for ((key, _), trace) in rows {
+                    let fate = match trace.versions.iter().find_map(|place| now.get(&tid(place))) {
+                        None if trace.is_in_other_partition => Fate::Moved { by: trace.xid },
+                        None => Fate::Deleted,
+                        Some((other, _)) if *other != key => Fate::Moved { by: trace.xid },
+                        Some((_, xmin)) if trace.is_being_written => Fate::Open { xmin: *xmin },
+                        Some(_) => continue,
+                    };
+                    departures.push(Departure { key, fate });
                 }
             }
         }
@@ -102,22 +110,31 @@ fn tid((block, number): &Place) -> String {
     format!("({block},{number})")
 }
 
-/// The keys of the visible rows at these `places` of a `leaf` that meet a `condition`, by [`tid`].
+/// The ids of the unique indexes of a `table`.
+async fn unique_indexes(reader: &mut Reader, table: Oid) -> Result<BTreeSet<Row>, ApiError> {
+    let query = format!("SELECT indexrelid FROM pg_index WHERE indrelid = {table} AND indisunique");
+    reader.client.query(&query).await.map(BTreeSet::from_iter).map_err(failed)
+}
+
+/// The keys and the `xmin` of the visible rows at these `places` of a `leaf` that meet a
+/// `condition`, by [`tid`].
 async fn keys<'p>(
     reader: &mut Reader,
     (table, leaf): (&Table, &str),
     places: impl Iterator<Item = &'p Place>,
     condition: &str,
-) -> Result<BTreeMap<String, String>, ApiError> {
+) -> Result<BTreeMap<String, (String, Xid)>, ApiError> {
     let places = Vec::from_iter(places.map(|place| format!("\"{}\"", tid(place)))).join(",");
     let query = format!(
-        "SELECT t.ctid, {} FROM ONLY {leaf} t WHERE t.ctid = ANY ('{{{places}}}') AND {condition}",
+        "SELECT t.ctid, {}, t.xmin FROM ONLY {leaf} t
+         WHERE t.ctid = ANY ('{{{places}}}') AND {condition}",
         key_of(table, "t")
     );
     let rows = reader.client.query(&query).await.map_err(failed)?;
-    let pair = |row: Vec<Option<String>>| {
+    let read = |row: Row| {
         let mut values = row.into_iter().flatten();
-        values.next().zip(values.next())
+        Some((values.next()?, (values.next()?, values.next()?.parse().ok()?)))
     };
-    Ok(rows.into_iter().filter_map(pair).collect())
+    Option::from_iter(rows.into_iter().map(read))
+        .ok_or_else(|| ApiError::internal("a view has given a row without its place"))
 }

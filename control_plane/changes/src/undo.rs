@@ -209,7 +209,9 @@ impl Undo {
             }
             if written.is_none() {
                 self.weigh_writes(across, table, script).await?;
-                if let Some(later) = later.as_mut().filter(|_| !table.details.key.is_empty()) {
+                if let Some(later) = &mut later
+                    && !table.details.key.is_empty()
+                {
                     match later.departures(table, across).await? {
                         Ok(rows) => {
                             for rows in rows.chunks(DEPARTURES_MAX) {

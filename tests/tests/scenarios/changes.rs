@@ -42,6 +42,21 @@ fn is_not_undone(cluster: &Cluster, commit: &str, reason: &str) {
     is_refused(cluster, &format!("undo --apply --branch main {commit}"), reason);
 }
 
+/// Runs `undo` while a transaction is open that has run `sql`. That commits once the undo waits.
+fn beside_writer(cluster: &Cluster, sql: &str, undo: impl FnOnce()) {
+    let wait = "DO $$BEGIN FOR i IN 1..600 LOOP
+            EXIT WHEN EXISTS (SELECT FROM pg_locks WHERE NOT granted); PERFORM pg_sleep(0.1);
+        END LOOP; END$$";
+    std::thread::scope(|scope| {
+        scope.spawn(|| cluster.sql("main", &format!("{sql}; {wait}")));
+        let sleepers = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'";
+        harness::eventually("the writer has written", || cluster.sql("main", sleepers) == "1");
+        // This commit takes the writer's WAL to the safekeepers.
+        cluster.sql("main", "SELECT pg_logical_emit_message(true, 'test', '')");
+        undo();
+    });
+}
+
 fn rows(cluster: &Cluster, table: &str) -> String {
     cluster.sql("main", &format!("SELECT string_agg(t::text, ' ' ORDER BY t::text) FROM {table} t"))
 }
@@ -208,22 +223,15 @@ fn an_undo_keeps_all_later_work_or_changes_nothing() {
     assert!(cluster.refused(&["psql", "child", "-c", &script]).1.contains("another branch"));
     assert_eq!(cluster.refused(&["undo", &lock, "--apply"]).0, 2);
     let merged = commit(&cluster, &script);
+    is_not_undone(&cluster, &format!("{lock} --merge"), "may have run already");
     assert_eq!(rows(&cluster, "buyers"), "(1,f,a) (2,f,x) (3,,c)");
     undo(&cluster, &merged);
     assert_eq!(rows(&cluster, "buyers"), "(1,t,a) (2,t,x) (3,,c)");
 
-    // A writer that is still at work is later work too. This one commits once the undo waits.
+    // A writer that is still at work is later work too.
     let rename = commit(&cluster, "UPDATE buyers SET name = 'y' WHERE id = 2");
-    let writer = "DELETE FROM buyers WHERE id = 2; INSERT INTO buyers VALUES (2, true, 'y');
-        DO $$BEGIN FOR i IN 1..600 LOOP
-            EXIT WHEN EXISTS (SELECT FROM pg_locks WHERE NOT granted); PERFORM pg_sleep(0.1);
-        END LOOP; END$$";
-    std::thread::scope(|scope| {
-        scope.spawn(|| cluster.sql("main", writer));
-        let sleepers = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'";
-        harness::eventually("the writer has written", || cluster.sql("main", sleepers) == "1");
-        is_not_undone(&cluster, &rename, "(2) was written");
-    });
+    let writer = "DELETE FROM buyers WHERE id = 2; INSERT INTO buyers VALUES (2, true, 'y')";
+    beside_writer(&cluster, writer, || is_not_undone(&cluster, &rename, "(2) was written"));
 }
 
 /// Hazards H-R8, H-R10, H-R11 and H-R12.
@@ -373,9 +381,13 @@ fn a_merge_follows_each_row_through_later_work() {
     cluster.sql("main", "UPDATE t SET note = 'later' WHERE id = 2");
     cluster.sql("main", "BEGIN; DELETE FROM t WHERE id = 2; ROLLBACK");
     let swap = "UPDATE t SET id = -id WHERE id IN (3, 4); UPDATE t SET id = 7 + id WHERE id < 0";
-    let swap = commit(&cluster, swap);
-    is_not_undone(&cluster, &merge, "(3) has another key now");
-    undo(&cluster, &swap);
+    let without_key = "ALTER TABLE t DROP CONSTRAINT t_pkey; UPDATE t SET id = 7 - id
+        WHERE id IN (3, 4); ALTER TABLE t ADD PRIMARY KEY (id)";
+    for swap in [swap, without_key] {
+        cluster.sql("main", swap);
+        is_not_undone(&cluster, &merge, "(3) has another key now");
+        cluster.sql("main", swap);
+    }
     let touch = commit(&cluster, "UPDATE t SET v = 'used' WHERE id = 5");
     is_not_undone(&cluster, &merge, &format!("the newest first: {touch}"));
     undo(&cluster, &touch);
@@ -388,6 +400,20 @@ fn a_merge_follows_each_row_through_later_work() {
     cluster.sql("main", "UPDATE t SET v = 'w' WHERE id = 4");
     cluster.sql("main", "VACUUM FULL t");
     is_not_undone(&cluster, &format!("{rename} --merge --force"), "it was rewritten");
+
+    cluster.sql(
+        "main",
+        "CREATE TABLE p (id int PRIMARY KEY, v int) PARTITION BY LIST (id);
+         CREATE TABLE one PARTITION OF p FOR VALUES IN (1);
+         CREATE TABLE rest PARTITION OF p DEFAULT; INSERT INTO p VALUES (1, 1), (2, 2)",
+    );
+    let merge = commit(&cluster, "UPDATE p SET v = 0") + " --merge";
+    let moving = commit(&cluster, "UPDATE p SET id = 3 WHERE id = 1");
+    is_not_undone(&cluster, &merge, &format!("the newest first: {moving}"));
+    let writer = "DELETE FROM p WHERE id = 2; INSERT INTO p VALUES (2, 0)";
+    beside_writer(&cluster, writer, || {
+        is_not_undone(&cluster, &merge, "(2) was written meanwhile")
+    });
 }
 
 /// Hazards H-R4 and H-R5.

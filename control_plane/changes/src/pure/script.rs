@@ -40,6 +40,8 @@ const COUNTED: &str = "(SELECT ARRAY[sum(n_tup_ins + n_tup_upd), sum(n_tup_del +
 const USUAL_PATH: &str =
     "PERFORM set_config('search_path', current_setting('varve.search_path'), true);";
 const OWN_PATH: &str = "SET LOCAL search_path = pg_catalog, pg_temp;";
+const RUN_SOON: &str =
+    "Run it soon: a row that takes another's key from now on would get that one's old values.";
 /// The script's last statement but for its `COMMIT`.
 pub const RESULT: &str = "TABLE pg_temp.varve_undone;\n";
 
@@ -138,12 +140,24 @@ struct Part {
     departures: usize,
 }
 
-/// A row of the commit that later work has deleted, or has given another key.
+/// A row of the commit whose key may now belong to another row.
 pub struct Departure {
     /// The key that it had, as [`key_of`] prints it.
     pub key: String,
-    /// It is still there.
-    pub has_moved: bool,
+    pub fate: Fate,
+}
+
+/// What later work has done to such a row.
+pub enum Fate {
+    Deleted,
+    /// This transaction has given it another key.
+    Moved {
+        by: Xid,
+    },
+    /// It has its key only if its version is still the one with this `xmin`.
+    Open {
+        xmin: Xid,
+    },
 }
 
 /// What a commit's updates have done to the keys of a table.
@@ -204,6 +218,7 @@ END\n",
         [
             comment(&format!("Reverts {}.", self.target.title)),
             comment("It does all or nothing. What others have computed from its rows stays."),
+            if self.target.merge { comment(RUN_SOON) } else { String::new() },
             "BEGIN ISOLATION LEVEL READ COMMITTED;\n".into(),
             settings_in_sql(&SETTINGS),
             settings_in_sql(&FOR_UNDO),
@@ -233,7 +248,8 @@ END\n",
             );
         }
         text += &format!(
-            "CREATE TEMP TABLE {}_left (key pg_catalog.text, has_moved boolean) ON COMMIT DROP;\n",
+            "CREATE TEMP TABLE {}_left (key pg_catalog.text, conflict pg_catalog.text,\n    \
+             mover pg_catalog.xid, writer pg_catalog.xid) ON COMMIT DROP;\n",
             part.own
         );
         self.parts.push(part);
@@ -293,7 +309,16 @@ END\n",
     pub fn add_departures(&mut self, rows: &[Departure]) -> String {
         let Some(part) = self.parts.last_mut() else { return String::new() };
         part.departures += rows.len();
-        let row = |own: &Departure| format!("({}, {})", constant(Some(&own.key)), own.has_moved);
+        let row = |Departure { key, fate }: &Departure| {
+            let fate = match fate {
+                Fate::Deleted => "NULL, NULL, NULL".into(),
+                Fate::Moved { by } => format!("'has another key now', '{by}', NULL"),
+                Fate::Open { xmin } => {
+                    format!("'was written meanwhile: repeat the undo', NULL, '{xmin}'")
+                }
+            };
+            format!("({}, {fate})", constant(Some(key)))
+        };
         let rows = Vec::from_iter(rows.iter().map(row)).join(",\n    ");
         format!("INSERT INTO pg_temp.{}_left VALUES\n    {rows};\n", part.own)
     }
@@ -478,8 +503,8 @@ impl Part {
     }
 
     /// For a table with a key. `reverts` tells which of the updated columns still have the value
-    /// that the commit has given them. The row with the key of one that has left is another row,
-    /// unless it equals that in all columns.
+    /// that the commit has given them. The row with the key of one that has left is another row.
+    /// Only a deleted one may have come back, with all its values.
     fn by_key(&self, merge: bool) -> String {
         let Part { own, table, .. } = self;
         let source = table.source();
@@ -506,19 +531,22 @@ impl Part {
 
         format!(
             "CREATE TEMP TABLE {own}_now ON COMMIT DROP AS
-        SELECT n.varve_row, t.tableoid AS leaf, t.ctid AS place, t.xmin AS writer,
-            NOT {is_updated} AS is_inserted, coalesce(l.has_moved, false) AS has_moved,
+        SELECT n.varve_row, t.tableoid AS leaf, t.ctid AS place,
+            coalesce(t.xmin, l.mover) AS writer,
+            NOT {is_updated} AS is_inserted, l.conflict,
             t.ctid IS NOT NULL AND (t.xmin = ANY (xids) OR {merge}) AND {is_equal} AS is_untouched,
             CASE WHEN {is_updated} AND t.ctid IS NOT NULL THEN ARRAY[{}]::boolean[] END AS reverts,
             {is_updated} AND (t.ctid IS NULL OR true = ANY (ARRAY[{}]::boolean[])) AS is_kept
         FROM pg_temp.{own}_new n LEFT JOIN pg_temp.{own}_old o ON o.varve_row = n.varve_row
             LEFT JOIN pg_temp.{own}_left l ON l.key = {new_key}
-            LEFT JOIN {source} t ON {} AND (l.key IS NULL OR {is_equal});
+            LEFT JOIN {source} t ON {}
+                AND (l.key IS NULL OR t.xmin = l.writer OR l.conflict IS NULL AND {is_equal});
     INSERT INTO pg_temp.varve_conflicts
-        SELECT {name}, {new_key}, CASE WHEN x.has_moved THEN 'has another key now'
-            WHEN x.place IS NULL THEN 'was deleted' ELSE 'was written' END, x.writer
+        SELECT {name}, {new_key}, CASE WHEN x.place IS NULL THEN coalesce(x.conflict, 'was deleted')
+            ELSE 'was written' END, x.writer
         FROM pg_temp.{own}_now x JOIN pg_temp.{own}_new n ON n.varve_row = x.varve_row
-        WHERE NOT x.is_untouched AND (x.is_inserted OR x.has_moved OR NOT {may_differ})
+        WHERE NOT x.is_untouched AND
+            (x.is_inserted OR NOT {may_differ} OR x.place IS NULL AND x.conflict IS NOT NULL)
         UNION ALL SELECT {name}, {old_key}, 'exists again', t.xmin
         FROM pg_temp.{own}_old o JOIN {source} t ON {}
         WHERE NOT EXISTS (SELECT FROM pg_temp.{own}_now x WHERE x.varve_row = o.varve_row)
@@ -551,7 +579,8 @@ impl Part {
         SELECT {name}, content, 'was written or deleted', NULL::pg_catalog.xid
         FROM pg_temp.{own}_now WHERE place IS NULL
         UNION ALL SELECT {name}, o.content,
-            pg_catalog.format('exists %s times, and not %s', pg_catalog.count(t.ctid), o.equal), NULL
+            pg_catalog.format('exists %s times, and not %s', pg_catalog.count(t.ctid), o.equal),
+            NULL
         FROM (SELECT DISTINCT {old} AS content, o.varve_equal AS equal FROM pg_temp.{own}_old o) o
             LEFT JOIN {source} t ON {present} = o.content
         GROUP BY o.content, o.equal HAVING pg_catalog.count(t.ctid) <> o.equal;"

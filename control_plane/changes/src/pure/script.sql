@@ -47,7 +47,10 @@ BEGIN
                 '[[:cntrl:]]', ' ', 'g'), E'\n')
              FROM (SELECT * FROM pg_temp.varve_conflicts LIMIT 100) first)
         USING DETAIL = json_build_object('transactions', ARRAY(SELECT DISTINCT writer::text::bigint
-            FROM pg_temp.varve_conflicts WHERE writer IS NOT NULL LIMIT 100));
+            FROM pg_temp.varve_conflicts WHERE writer <> '0' LIMIT 100));
+    ELSIF NOT EXISTS (SELECT FROM pg_temp.varve_undone WHERE inserted + updated + deleted > 0) THEN
+        RAISE 'nothing was changed, since no row still has a value of that commit. This undo may '
+            'have run already';
     END IF;
 
     -- What triggers have written is among the rows. Constraints stay on. A cascade fires the
