@@ -6,8 +6,9 @@ use futures::FutureExt as _;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::runtime::Handle;
 
-/// Does `work`, and returns the processor time that it took. Waits do not count: rounds are repeated
-/// less often the more they cost, so one second behind a lock would put the next off for a minute.
+/// Does `work`, and returns the processor time that it took. Waits do not count: rounds are
+/// repeated less often the more they cost, so one second behind a lock would put the next off for a
+/// minute.
 pub fn measure<T>(work: impl FnOnce() -> T) -> (T, Duration) {
     let now = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default();
     let began = now();
