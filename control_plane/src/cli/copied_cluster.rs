@@ -1,8 +1,9 @@
 //! The first start of a copy of a cluster's directory, while its original still exists.
 //!
-//! Both would write to one store of backups, and use the same slots on other servers. So such a copy
-//! is put on hold, as a cluster is that was restored from a backup. Only its running Postgres can
-//! tell whether it has subscriptions, so a copy that shares nothing is released after its start.
+//! Both would write to one store of backups, and use the same slots on other servers. So such a
+//! copy is put on hold, as a cluster is that was restored from a backup. Only its running Postgres
+//! can tell whether it has subscriptions, so a copy that shares nothing is released after its
+//! start.
 //!
 //! # Crash story
 //! The hold is written before the directory records its new place. After a crash in between, the
@@ -12,6 +13,7 @@
 use std::time::Duration;
 
 use catalog::Catalog;
+use catalog::operation::Operation;
 use catalog::store::catalog_store::CatalogStore;
 use control::backups::hold::{Resume, Resumed};
 use indicatif::ProgressBar;
@@ -54,9 +56,15 @@ pub fn hold(cluster: &Cluster) -> anyhow::Result<Option<Held>> {
         if !store.exists().await || store.get().await?.predates_nodes() {
             return Ok(None);
         }
+        for Operation { kind, subject, .. } in store.get().await?.active_operations() {
+            warn(format_args!("this copy leaves the {kind} of '{subject}' to its original"));
+        }
         let hold = |catalog: &mut Catalog| {
             let may_be_independent = catalog.backups.is_none()
-                && catalog.projects.all().all(|project| project.import.is_none())
+                && catalog
+                    .projects
+                    .all()
+                    .all(|own| own.import.is_none() || own.deleted_at.is_some())
                 && catalog.projects_on_hold().next().is_none();
             catalog.put_on_hold(rand::random(), Timestamp::now())?;
             Ok(may_be_independent)
@@ -82,7 +90,10 @@ impl Held {
         spinner.finish_and_clear();
         match resumed {
             Ok(Resumed { warnings, .. }) => warnings.iter().for_each(warn),
-            Err(_) => self.keep(),
+            Err(why) => {
+                self.keep();
+                warn(why);
+            }
         }
     }
 }

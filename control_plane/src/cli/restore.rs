@@ -105,14 +105,15 @@ pub fn run(options: &Options, mut new: NewCluster, from: Origin) -> anyhow::Resu
         Cluster::create(&options.dir, &new).inspect_err(|_| drop(std::fs::remove_file(&marker)))?;
     }
 
-    let cluster = Cluster::adopt_edits(&options.dir)?;
+    // Adopting a copy would make it forget that it is one.
     ensure!(
-        marker.exists() && cluster.settings.object_store == url,
+        marker.exists() && Cluster::open_as_edited(&options.dir)?.settings.object_store == url,
         "there is a cluster in {} already: 'varve up' starts it. To restore another one, name \
          another --dir",
         options.dir.display()
     );
 
+    let cluster = Cluster::adopt_edits(&options.dir)?;
     let key = PasswordKey::read_or_make(&cluster.dir)?;
     let session = Session::new(cluster)?;
     let bucket = session.block_on(bucket::open(&url))?;

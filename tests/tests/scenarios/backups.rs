@@ -103,18 +103,17 @@ fn a_cluster_comes_back_beside_its_original_with_its_passwords_and_its_past() {
     assert!(copy.refused(&["backup", "now"]).1.contains("may still make"));
     assert_eq!(sizes(&store), before, "a restore only reads");
 
-    assert!(copy.refused(&["backup", "resume"]).1.contains("since the backup: s on 'feed:main'"));
+    assert!(copy.refused(&["backup", "resume"]).1.contains("s on 'feed:main'"));
     copy.sql("feed:main", "ALTER SUBSCRIPTION s DISABLE");
-    copy.sql("dev", "ALTER SUBSCRIPTION s ENABLE");
+    copy.sql("feed:main", "ALTER SUBSCRIPTION s SET (slot_name = NONE)");
     let way = copy.way("dev");
     copy.varve(&["endpoint", "stop", "dev"]);
-    assert!(copy.refused(&["backup", "resume"]).1.contains("since the backup: s on 'dev'"));
+    assert!(copy.refused(&["backup", "resume"]).1.contains("their originals: s on 'dev'."));
     way.is_refused_with("is stopped");
     copy.varve(&["endpoint", "start", "dev"]);
     back_up(&cluster, &["main"]);
     let (_, message) = copy.refused(&["backup", "resume"]);
     assert!(message.contains("the original seems to run") && message.contains("s on 'dev'"));
-    copy.sql("dev", "ALTER SUBSCRIPTION s DISABLE");
     cluster.varve(&["down"]);
     copy.varve(&["backup", "resume", "--force"]);
     assert_ne!(copy.sql("main", workers), "0");
@@ -157,10 +156,8 @@ fn one_project_comes_back_and_a_backup_is_verified_and_mends_the_first_store() {
     );
     assert_eq!(cluster.json(&["backup", "resume"])["projects"], json!([]), "their originals run");
     // A branch that has no node is asked too.
-    let resume = ["backup", "resume", "--project", "first"];
-    assert!(cluster.refused(&resume).1.contains("s on 'first:kid'"));
-    cluster.sql("first:kid", "ALTER SUBSCRIPTION s DISABLE");
-    assert!(cluster.refused(&resume).1.contains("slot_name = NONE"));
+    let (_, message) = cluster.refused(&["backup", "resume", "--project", "first"]);
+    assert!(message.contains("s on 'first:kid'"), "{message}");
     assert_eq!(cluster.json(&["backup", "resume", "--project", "old"])["projects"], json!(["old"]));
     let read = format!("SELECT pg_ls_dir('{store}/data')");
     assert!(

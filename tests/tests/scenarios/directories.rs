@@ -58,13 +58,16 @@ fn a_copied_or_renamed_directory_uses_its_own_objects_and_git_takes_none() {
     cluster.varve(&["up"]);
     assert_eq!([cluster.sql("main", "TABLE t"), cluster.sql("dev", "TABLE t")], ["1", "1"]);
 
-    // A copy would take the changes of a subscription away from its original.
+    // A copy could take the changes of a subscription, or drop its slot.
     cluster.sql(
         "dev",
-        "CREATE SUBSCRIPTION s CONNECTION 'host=/nowhere' PUBLICATION p WITH (connect = off);
-         ALTER SUBSCRIPTION s ENABLE",
+        "CREATE SUBSCRIPTION s CONNECTION 'host=/nowhere' PUBLICATION p WITH (connect = off)",
     );
     cluster.dir = copy_of(&cluster);
+    let objects = cluster.dir.join("objects").display().to_string();
+    assert!(
+        cluster.refused(&["up", "--restore", "--object-store", &objects]).1.contains("already")
+    );
     cluster.varve(&["up"]);
     assert_eq!(cluster.sql("dev", WORKERS), "0");
 }

@@ -69,22 +69,19 @@ fn resumed_projects(catalog: &Catalog, only: Option<&str>) -> Vec<String> {
     catalog.projects_on_hold().filter(is_meant).map(String::from).collect()
 }
 
-/// The subscriptions of a branch that meet a `condition`, for people. An endpoint that had no node is stopped
-/// again, since the nodes may not have room for all. A crash in between leaves it running.
-async fn subscriptions_of(
-    state: &SharedState,
-    branch: &Branch,
-    condition: &str,
-) -> Result<Vec<String>, ApiError> {
+/// The subscriptions of a branch that have a slot, for people. An endpoint that had no node
+/// is stopped again, since the nodes may not have room for all. A crash in between leaves it
+/// running.
+async fn subscriptions_of(state: &SharedState, branch: &Branch) -> Result<Vec<String>, ApiError> {
     let name = &branch.name;
     let query =
-        format!("SELECT encode(namesend(subname), 'hex') FROM pg_subscription WHERE {condition}");
+        "SELECT encode(namesend(subname), 'hex') FROM pg_subscription WHERE subslotname <> ''";
     let asking = async {
         if branch.placement.is_stopped {
             endpoints::start(state, name, EndpointKind::Primary).await?;
         }
         let started = state.catalog.get().await?.same_branch(branch)?.clone();
-        tasks::run(state, &started, &tasks::sql([query])).await
+        tasks::run(state, &started, &tasks::sql([query.into()])).await
     };
     let rows = asking.await;
     if branch.placement.is_stopped {
@@ -101,42 +98,32 @@ async fn subscriptions_of(
     Ok(names.map(|own| format!("{own} on '{name}'")).collect())
 }
 
-/// Fails if subscriptions would be turned on. They would go on where the original has left their
-/// slots, and never get what that has received since the backup. Beside an original that is known to
-/// run, a disabled one is enough, since `DROP SUBSCRIPTION` would drop the original's slot.
+/// Fails if subscriptions still have the slots of the original. They would go on where that has
+/// left them. A disabled one counts too, since `DROP SUBSCRIPTION` would drop its slot.
 async fn check_subscriptions(state: &SharedState, only: Option<&str>) -> Result<(), ApiError> {
     let catalog = state.catalog.get().await?;
     let projects = resumed_projects(&catalog, only);
     let projects = projects.iter().filter(|name| catalog.check_project(name).is_ok());
     let branches = projects.flat_map(|name| catalog.live_branches_of(name));
-    let original = only.and_then(|name| catalog.original_of(name));
-    let condition = if original.is_some() { "subslotname IS NOT NULL" } else { "subenabled" };
-    // A backup does not tell which were awake. A first start disables inherited subscriptions.
+    // A backup does not tell which were awake. A first start detaches inherited subscriptions.
     let is_asked = |own: &&Branch| {
         !(own.is_followed || own.ephemeral || own.is_snapshot() || own.preparation.is_under_way())
             && own.generation > Generation(0)
     };
-    let asking = Vec::from_iter(
-        branches.filter(is_asked).map(|own| subscriptions_of(state, own, condition)),
-    );
+    let asking = Vec::from_iter(branches.filter(is_asked).map(|own| subscriptions_of(state, own)));
     let found = stream::iter(asking).buffered(STARTS_MAX).collect::<Vec<_>>().await;
     let found = found.into_iter().collect::<Result<Vec<_>, _>>()?.concat();
     if found.is_empty() {
         return Ok(());
     }
-    let found = found.join(", ");
-    let message = match original {
-        Some(original) => format!(
-            "these subscriptions use the slots of '{original}', and would take its changes away: \
-             {found}. Run ALTER SUBSCRIPTION … DISABLE and ALTER SUBSCRIPTION … SET (slot_name = \
-             NONE) for them, or delete '{original}' first"
-        ),
-        None => format!(
-            "these subscriptions would miss what the original has received since the backup: \
-             {found}. Disable them, and later copy their tables anew. If the original is gone and \
-             nothing was published in that time, repeat this with --force"
-        ),
-    };
+    let message = format!(
+        "these subscriptions use the slots of their originals: {}. They would take changes away \
+         from those, and miss what those have received since this copy was made. Run ALTER \
+         SUBSCRIPTION … DISABLE and ALTER SUBSCRIPTION … SET (slot_name = NONE) for them, and \
+         later copy their tables anew. If the original is gone and nothing was published in that \
+         time, repeat this with --force",
+        found.join(", ")
+    );
     Err(ApiError::conflict(ErrorCode::Conflict, message))
 }
 

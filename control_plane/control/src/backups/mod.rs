@@ -392,8 +392,8 @@ pub async fn request(state: &SharedState, now: BackUpNow) -> Result<BackupStatus
     let ask = |catalog: &mut Catalog| {
         let settings = catalog.backups.as_mut().ok_or_else(are_off)?;
         if settings.is_on_hold {
-            let message = "the original of this copy of a cluster may still make its backups there. \
-                           Run 'varve backup resume' if it is gone, or name another store with \
+            let message = "the original of this copy may still make its backups there. Run \
+                           'varve backup resume' if it is gone, or name another store with \
                            'varve backup set'";
             return Err(ApiError::conflict(ErrorCode::BackupsOff, message));
         }

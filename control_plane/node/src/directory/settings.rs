@@ -261,9 +261,16 @@ fn in_dir(dir: &Path, mut settings: Settings) -> Settings {
     settings
 }
 
-/// The directory of the cluster of which `dir` is a copy, if that still exists. Copies of a node's
-/// directory are recognised by their registration instead.
+/// The directory of the cluster of which `dir` is a copy, if that still exists. After a rename,
+/// another cluster may be there.
 pub fn original_of(dir: &Path, settings: &Settings) -> Option<PathBuf> {
+    let is_other = |own: StoreLocation| own.tenant_id != settings.tenant_id;
+    former_place(dir, settings).filter(|former| !StoreLocation::read(former).is_ok_and(is_other))
+}
+
+/// Where `dir` has been, if a cluster is there. Copies of a node's directory are recognised by
+/// their registration instead.
+fn former_place(dir: &Path, settings: &Settings) -> Option<PathBuf> {
     let former = place(dir, settings.tenant_id, &settings.object_store).former_dir(exist);
     former.filter(|former| settings.node.is_none() && exist(former))
 }
@@ -287,7 +294,7 @@ pub fn check_not_shared(dir: &Path, settings: &Settings) -> anyhow::Result<()> {
              If the copy replaces the original, remove the directory {former} instead"
         );
     }
-    if let Some(former) = original_of(dir, settings)
+    if let Some(former) = former_place(dir, settings)
         && let Some(name) = moved::shared_folder(dir, &former)
     {
         bail!(
