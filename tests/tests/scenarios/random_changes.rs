@@ -61,7 +61,7 @@ const REASONS: [&str; 9] = [
     "would have changed further rows",
     "violates foreign key constraint",
     "later work has touched",
-    "has got other columns or new files",
+    "has got other columns, partitions or files",
     "has changed the schema",
     "the schema no longer fits",
     "has dropped",
