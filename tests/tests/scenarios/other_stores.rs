@@ -111,13 +111,16 @@ async fn a_store_with_a_private_authority_is_used_once_that_is_trusted() {
     cluster.restart_cold();
     assert_eq!(cluster.sql("main", "TABLE t"), "7");
 
-    // Credentials of their own do not make the same server another place.
+    // Neither credentials of their own nor another address make the same server another place.
     let file = dir.path().join("credentials").display().to_string();
     let keys = "aws_access_key_id = a\naws_secret_access_key = b";
-    std::fs::write(&file, format!("{keys}\nendpoint_url = {server}/\n")).expect("a file");
-    let inside = ["backup", "set", "s3://varve/tls/backups", "--credentials-file", &file];
-    let (_, said) = cluster.refused(&inside);
-    assert!(said.contains("lost together"), "{said}");
+    let without_tls = weed.environment().map(|(name, value)| format!("{name} = {value}\n"));
+    for text in [format!("{keys}\nendpoint_url = {server}/\n"), without_tls[..3].concat()] {
+        std::fs::write(&file, text).expect("a file");
+        let inside = ["backup", "set", "s3://varve/tls/backups", "--credentials-file", &file];
+        let (_, said) = cluster.refused(&inside);
+        assert!(said.contains("lost together"), "{said}");
+    }
 
     // The worker of this operation needs the store's variables, which other workers do not get.
     cluster.varve(&["backup", "set", "s3://varve/backups"]);
