@@ -236,7 +236,7 @@ async fn a_slow_child_inherits_no_page_of_a_dropped_file() {
     assert_eq!(inventory.start_lsn, end, "a scrub expects no WAL from before the branch point");
 }
 
-/// A database that changes without growing. Prints the figures of `docs/performance.md`.
+/// A database that changes without growing. Prints the figures of `docs/internals/measurements.md`.
 #[tokio::test(start_paused = true)]
 async fn steady_changes_cost_bounded_space_and_writes() {
     const PAGES: u32 = 2000;

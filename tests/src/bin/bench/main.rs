@@ -2,8 +2,8 @@
 //! `cargo xtask bench`.
 //!
 //! Absolute figures vary with the machine and its other load, so it is the ratios that matter.
-//! Without arguments this prints the first table of `docs/performance.md`, with its goals. Some
-//! parts examine one role in more detail, and run only if they are named.
+//! Without arguments this prints the first table of `docs/internals/measurements.md`, with its
+//! goals. Some parts examine one role in more detail, and run only if they are named.
 
 mod api;
 mod backups;

@@ -117,7 +117,7 @@ impl Simulation {
 }
 
 /// Grows a timeline to 1 TB; `files` says which keys and how many bytes the files of each flush
-/// have. Prints the figures of `docs/performance.md`.
+/// have. Prints the figures of `docs/internals/measurements.md`.
 fn grow(name: &str, written_max: f64, files: impl Fn(u64) -> Vec<(Range<u64>, u64)>) {
     let flushes = 1_000_000_000_000 / FLUSH;
     let mut simulation = Simulation::default();
