@@ -371,7 +371,7 @@ fn a_merge_follows_each_row_through_later_work() {
     cluster.sql(
         "main",
         "CREATE TABLE t (id int PRIMARY KEY, v text, note text UNIQUE);
-         INSERT INTO t SELECT n, 'v' || n, n FROM generate_series(1, 4) n",
+         INSERT INTO t SELECT n, 'v' || n, n FROM unnest(ARRAY[1, 2, 3, 4, 7, 8]) n",
     );
     let mistake = commit(&cluster, "UPDATE t SET v = 'oops'; INSERT INTO t VALUES (5, 'oops', 5)");
     let merge = format!("{mistake} --merge");
@@ -381,11 +381,12 @@ fn a_merge_follows_each_row_through_later_work() {
     cluster.sql("main", "UPDATE t SET note = 'later' WHERE id = 2");
     cluster.sql("main", "BEGIN; DELETE FROM t WHERE id = 2; ROLLBACK");
     let swap = "UPDATE t SET id = -id WHERE id IN (3, 4); UPDATE t SET id = 7 + id WHERE id < 0";
-    let without_key = "ALTER TABLE t DROP CONSTRAINT t_pkey; UPDATE t SET id = 7 - id
-        WHERE id IN (3, 4); ALTER TABLE t ADD PRIMARY KEY (id)";
-    for swap in [swap, without_key] {
+    let without_key = "ALTER TABLE t DROP CONSTRAINT t_pkey; UPDATE t SET id = 15 - id
+        WHERE id IN (7, 8); ALTER TABLE t ADD PRIMARY KEY (id)";
+    // The second has rows of its own, since those of the first stay in doubt.
+    for (swap, key) in [(swap, 3), (without_key, 7)] {
         cluster.sql("main", swap);
-        is_not_undone(&cluster, &merge, "(3) has another key now");
+        is_not_undone(&cluster, &merge, &format!("({key}) has another key now"));
         cluster.sql("main", swap);
     }
     let touch = commit(&cluster, "UPDATE t SET v = 'used' WHERE id = 5");
@@ -393,7 +394,10 @@ fn a_merge_follows_each_row_through_later_work() {
     undo(&cluster, &touch);
 
     undo(&cluster, &merge);
-    assert_eq!(rows(&cluster, "t"), "(1,oops,another) (2,v2,later) (3,v3,3) (4,v4,4)");
+    assert_eq!(
+        rows(&cluster, "t"),
+        "(1,oops,another) (2,v2,later) (3,v3,3) (4,v4,4) (7,v7,7) (8,v8,8)"
+    );
     let rename = commit(&cluster, "UPDATE t SET note = 'x' WHERE id = 4");
     cluster.sql("main", "INSERT INTO t VALUES (6, '', 4)");
     is_not_undone(&cluster, &rename, "(note)=(4) already exists");
