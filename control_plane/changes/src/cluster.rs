@@ -49,6 +49,9 @@ pub trait Cluster {
     fn wal(&self, id: TimelineId, range: Range<Lsn>) -> Fetching;
     /// Where the WAL of a branch is.
     async fn history(&self, branch: &str) -> Result<History, ApiError>;
+    /// Returns once the [history](Cluster::history) of a branch has all that its Postgres has
+    /// committed, also without `synchronous_commit`.
+    async fn flush_wal(&self, branch: &str) -> Result<(), ApiError>;
     /// Makes a view, which lasts until it is deleted.
     async fn make_view(&self, moment: &Moment) -> Result<String, ApiError>;
     /// Deletes a view.

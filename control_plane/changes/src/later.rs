@@ -1,9 +1,9 @@
-//! Finds the rows of a commit that later work has deleted or given other keys. The WAL says which
-//! may have, and two views say what keys they had and have.
+//! Finds out what later work has done to the rows of a commit. The WAL says where their versions
+//! are, and two views say what keys they had and have.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use types::{FileTag, Oid, Xid};
+use types::{FileTag, Lsn, Xid};
 use wire::client::Row;
 use wire::http::ApiError;
 
@@ -13,7 +13,7 @@ use crate::log::{Log, damaged};
 use crate::output::Output;
 use crate::pure::lineage::{self, Lineage, Place};
 use crate::pure::relations::Table;
-use crate::pure::script::{Departure, Fate, key_of};
+use crate::pure::script::{Fate, Fates, key_of};
 use crate::view::{Reader, View, failed};
 
 /// The most places of rows that are followed. They take about 500 MB.
@@ -21,68 +21,72 @@ const PLACES_MAX: usize = 8_000_000;
 /// One query reads so many rows.
 const BATCH_ROWS: usize = 10_000;
 
-/// The work on a branch from a commit until now.
+/// The work on a branch after a commit.
 pub struct Later<'a> {
+    cluster: &'a dyn Cluster,
+    branch: &'a str,
     /// It lacks the files with too many writes.
     lineages: BTreeMap<FileTag, Lineage>,
-    _present: View<'a>,
-    reader: Option<Reader>,
+    /// The WAL has been read up to here.
+    end: Lsn,
 }
 
 impl<'a> Later<'a> {
-    /// Follows the rows of the files that the commit has written.
-    pub async fn read(
-        cluster: &'a dyn Cluster,
-        (branch, database): (&str, &str),
-        across: &Across<'_>,
-        output: &Output,
-    ) -> Result<Later<'a>, ApiError> {
+    pub fn new(cluster: &'a dyn Cluster, branch: &'a str, across: &Across<'_>) -> Later<'a> {
+        let files = across.work.files.iter();
+        let lineages = files.map(|(file, writes)| (*file, Lineage::of(&writes.blocks))).collect();
+        Later { cluster, branch, lineages, end: across.commit.end }
+    }
+
+    /// Follows the rows through the WAL that the branch has now.
+    pub async fn read(&mut self, output: &Output) -> Result<(), ApiError> {
+        let Later { cluster, branch, lineages, end } = self;
         let history = cluster.history(branch).await?;
-        let mut lineages = BTreeMap::from_iter(across.files().map(|own| (own, Lineage::default())));
-        let mut log = Log::new(cluster, &history, across.commit.end..history.end, output);
+        let mut log = Log::new(*cluster, &history, *end..history.end, output);
         while log.receive().await? {
             while let Some(raw) = log.next_record()? {
-                lineage::read(&mut lineages, raw, history.major).map_err(damaged)?;
+                lineage::read(lineages, raw, history.major).map_err(damaged)?;
             }
             if lineages.values().map(Lineage::count).sum::<usize>() > PLACES_MAX {
                 let largest = lineages.values().map(Lineage::count).max();
                 lineages.retain(|_, own| Some(own.count()) < largest);
             }
         }
-
-        output.begin("looking for rows that have left their keys");
-        let present = View::open(cluster, &Moment::at_lsn(branch, history.end)).await?;
-        Ok(Later { lineages, reader: present.reader(database).await?, _present: present })
+        *end = history.end.max(*end);
+        Ok(())
     }
 
-    /// The rows of a `table` with a key that have left it, among those that the commit has
-    /// written. The inner error says why they are not known.
-    pub async fn departures(
+    /// A reader of a `database` as it is at the end of what has been read.
+    pub async fn present(&self, database: &str) -> Result<Option<Reader>, ApiError> {
+        let view = View::open(self.cluster, &Moment::at_lsn(self.branch, self.end)).await?;
+        view.reader(database).await
+    }
+
+    /// For a `table` with a key.
+    pub async fn fates(
         &mut self,
         table: &Table,
         across: &mut Across<'_>,
-    ) -> Result<Result<Vec<Departure>, &'static str>, ApiError> {
+        present: Option<&mut Reader>,
+    ) -> Result<Fates, ApiError> {
         const REWRITTEN: &str = "it was rewritten after this commit";
-        let files = BTreeSet::from_iter(across.files());
-        let (Some(after), Some(present)) = (&mut across.sides.readers[1], &mut self.reader) else {
+        let (Some(after), Some(present)) = (&mut across.sides.readers[1], present) else {
             return Ok(Err(REWRITTEN));
         };
         let xids = Vec::from_iter(across.commit.xids.iter().map(Xid::to_string)).join(",");
         let is_written = format!("t.xmin = ANY ('{{{xids}}}')");
-        let mut departures = Vec::new();
+        let has_written = |file: &FileTag| across.work.files.iter().any(|(own, _)| own == file);
+        let mut fates = Vec::new();
 
         for (leaf, _) in &table.leaves {
-            let Some(file) = leaf.file().filter(|file| files.contains(file)) else { continue };
+            let Some(file) = leaf.file().filter(has_written) else { continue };
             let Some(name) = present.relations.with_file(file).map(|own| own.name.clone()) else {
                 return Ok(Err(REWRITTEN));
             };
             let Some(lineage) = self.lineages.remove(&file) else {
                 return Ok(Err("later work has written too many of its rows"));
             };
-            let indexes = unique_indexes(after, leaf.oid).await?;
-            let traces =
-                lineage.traces(indexes.is_subset(&unique_indexes(present, leaf.oid).await?));
-            for rows in Vec::from_iter(traces).chunks(BATCH_ROWS) {
+            for rows in Vec::from_iter(lineage.traces()).chunks(BATCH_ROWS) {
                 let origins = rows.iter().map(|(origin, _)| origin);
                 let mut then = keys(after, (table, &leaf.name), origins, &is_written).await?;
                 let rows =
@@ -95,25 +99,18 @@ impl<'a> Later<'a> {
                         None if trace.is_in_other_partition => Fate::Moved { by: trace.xid },
                         None => Fate::Deleted,
                         Some((other, _)) if *other != key => Fate::Moved { by: trace.xid },
-                        Some((_, xmin)) if trace.is_being_written => Fate::Open { xmin: *xmin },
-                        Some(_) => continue,
+                        Some((_, xmin)) => Fate::Kept { xmin: *xmin },
                     };
-                    departures.push(Departure { key, fate });
+                    fates.push((key, fate));
                 }
             }
         }
-        Ok(Ok(departures))
+        Ok(Ok(fates))
     }
 }
 
 fn tid((block, number): &Place) -> String {
     format!("({block},{number})")
-}
-
-/// The ids of the unique indexes of a `table`.
-async fn unique_indexes(reader: &mut Reader, table: Oid) -> Result<BTreeSet<Row>, ApiError> {
-    let query = format!("SELECT indexrelid FROM pg_index WHERE indrelid = {table} AND indisunique");
-    reader.client.query(&query).await.map(BTreeSet::from_iter).map_err(failed)
 }
 
 /// The keys and the `xmin` of the visible rows at these `places` of a `leaf` that meet a

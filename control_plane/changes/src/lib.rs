@@ -37,4 +37,5 @@ pub use log::is_commit;
 pub use pure::event::{Answer, CommitInfo, Counts, Event, Found, TableWrites};
 pub use pure::history::{CommitName, History};
 pub use pure::print::{Format, Printer, shown, shown_name};
+pub use pure::script::Merge;
 pub use undo::Undo;

@@ -26,7 +26,7 @@ use crate::pure::pairs::Pair;
 use crate::pure::relations::{Meaning, Table};
 use crate::pure::rows::{self, Change};
 use crate::pure::scanner::Step;
-use crate::pure::script::{Keys, RESULT, Script, Sequence, Target};
+use crate::pure::script::{Keys, Merge, RESULT, Script, Sequence, Target};
 use crate::view::{failed, log_in};
 
 /// SQLSTATE of a lock that was not granted in time.
@@ -38,8 +38,8 @@ const RAISED: &str = "P0001";
 const MISFITS: [&str; 3] = ["22P02", "42703", "42P01"];
 /// The class of the errors for violated constraints.
 const VIOLATION: &str = "23";
-/// One statement loads so many rows that have left their keys.
-const DEPARTURES_MAX: usize = 5000;
+/// Longest that a merge lets other writers wait for a view of the present.
+const VIEW_TIMEOUT: Duration = Duration::from_secs(30);
 /// Longest that an undo looks for the name of its own commit, or of those that are in its way.
 const NAME_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -51,8 +51,8 @@ pub struct Undo {
     pub commit: CommitName,
     /// Its database.
     pub database: String,
-    /// In rows that were touched since, revert the columns that still have the commit's value.
-    pub merge: bool,
+    /// Whether rows that were written since get back the columns that still have its value.
+    pub merge: Merge,
     /// Even if a table has got other columns or new files since.
     pub force: bool,
     /// Who runs the script. Without that, it is only printed.
@@ -141,10 +141,6 @@ impl Undo {
         self.check(cluster, &mut across, &pairs).await?;
         let sequences = restarted_sequences(&mut across).await?;
         let mut script = Script::new(self.target(&mut across).await?);
-        let mut later = None;
-        if self.merge {
-            later = Some(Later::read(cluster, (branch, database), &across, output).await?);
-        }
         let mut sink = match &self.apply {
             Some(login) => {
                 // The commit's name is looked up on the safekeepers.
@@ -159,9 +155,12 @@ impl Undo {
             None => Sink::Printed(output),
         };
 
-        self.load_rows(&mut across, &pairs, later, &mut script, &mut sink).await?;
+        self.load_rows(&mut across, &pairs, &mut script, &mut sink).await?;
         if script.is_empty() {
             return Err(refusal(format!("{commit} has changed no row of a table in '{database}'")));
+        }
+        if self.merge == Merge::ByWal {
+            self.load_fates(cluster, &mut across, &mut script, &mut sink, output).await?;
         }
 
         output.begin("writing the rows, while other writers of these tables wait");
@@ -188,7 +187,6 @@ impl Undo {
         &self,
         across: &mut Across<'_>,
         pairs: &[Pair],
-        mut later: Option<Later<'_>>,
         script: &mut Script,
         sink: &mut Sink<'_>,
     ) -> Result<(), ApiError> {
@@ -209,18 +207,54 @@ impl Undo {
             }
             if written.is_none() {
                 self.weigh_writes(across, table, script).await?;
-                if let Some(later) = &mut later
-                    && !table.details.key.is_empty()
-                {
-                    match later.departures(table, across).await? {
-                        Ok(rows) => {
-                            for rows in rows.chunks(DEPARTURES_MAX) {
-                                sink.run(script.add_departures(rows)).await?;
-                            }
-                        }
-                        Err(why) => script.forbid_merge(why),
-                    }
-                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes the part of the `script` that says what later work has done to those rows. The script
+    /// refuses a row that is written after that, so an undo that is applied locks the tables before
+    /// it reads the end of the WAL.
+    async fn load_fates(
+        &self,
+        cluster: &dyn Cluster,
+        across: &mut Across<'_>,
+        script: &mut Script,
+        sink: &mut Sink<'_>,
+        output: &Output,
+    ) -> Result<(), ApiError> {
+        let tables = script.keyed_tables();
+        if tables.is_empty() {
+            return Ok(());
+        }
+        let mut later = Later::new(cluster, &self.branch, across);
+        later.read(output).await?;
+
+        let mut present = if let Sink::Applied(..) = sink {
+            output.begin("locking the tables");
+            sink.run(script.lock()).await?;
+            let opening = async {
+                cluster.flush_wal(&self.branch).await?;
+                later.read(output).await?;
+                output.begin("looking at later work, while other writers of these tables wait");
+                later.present(&self.database).await
+            };
+            timeout(VIEW_TIMEOUT, opening).await.map_err(|_| {
+                let message = format!(
+                    "nothing was changed, since the newest rows could not be read within {} s, \
+                     and other writers were waiting: 'varve status' shows what lags behind",
+                    VIEW_TIMEOUT.as_secs()
+                );
+                ApiError::unavailable(ErrorCode::Busy, message)
+            })??
+        } else {
+            output.begin("looking at later work");
+            later.present(&self.database).await?
+        };
+        for (number, table) in tables {
+            let fates = later.fates(&table, across, present.as_mut()).await?;
+            for statement in script.add_fates(number, fates) {
+                sink.run(statement).await?;
             }
         }
         Ok(())
@@ -241,7 +275,7 @@ impl Undo {
 
         // Counting reads the whole table, and without --merge the keys only decide on an advice.
         let mut count = None;
-        if may_lack_rows || (may_change_keys && self.merge) {
+        if may_lack_rows || (may_change_keys && self.merge == Merge::ByWal) {
             // A query of the root would evaluate the expressions of its partition key.
             let leaves =
                 table.leaves.iter().map(|(own, _)| format!("SELECT xmin FROM ONLY {}", own.name));

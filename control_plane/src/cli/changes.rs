@@ -170,6 +170,9 @@ pub struct Undo {
     /// value, and keep the others. Accept rows that have the commit's values again.
     #[arg(long)]
     merge: bool,
+    /// Merge by the keys alone. This is right only if no row ever gets a key that another has had.
+    #[arg(long, requires = "merge")]
+    trust_keys: bool,
     /// Even if a table has got other columns or new files since, as after VACUUM FULL.
     #[arg(long)]
     force: bool,
@@ -180,7 +183,7 @@ pub struct Undo {
 impl Undo {
     /// Prints the script, or what it has written.
     pub fn run(self, options: &Options) -> anyhow::Result<()> {
-        let Undo { commit, place, apply, merge, force, caller } = self;
+        let Undo { commit, place, apply, merge, trust_keys, force, caller } = self;
         ensure!(
             apply || caller.role.is_none(),
             "--role says who runs the SQL, so it needs --apply"
@@ -195,8 +198,8 @@ impl Undo {
 
         let path = &place.path(&format!("commits/{commit}/undo"), options)?;
         let body = json!({
-            "apply": apply, "merge": merge, "force": force, "database": place.database,
-            "password": caller.password(), "role": caller.role,
+            "apply": apply, "merge": merge, "trust_keys": trust_keys, "force": force,
+            "database": place.database, "password": caller.password(), "role": caller.role,
         });
         let mut all = Vec::new();
         let mut own = String::new();

@@ -51,8 +51,6 @@ fn beside_writer(cluster: &Cluster, sql: &str, undo: impl FnOnce()) {
         scope.spawn(|| cluster.sql("main", &format!("{sql}; {wait}")));
         let sleepers = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'";
         harness::eventually("the writer has written", || cluster.sql("main", sleepers) == "1");
-        // This commit takes the writer's WAL to the safekeepers.
-        cluster.sql("main", "SELECT pg_logical_emit_message(true, 'test', '')");
         undo();
     });
 }
@@ -403,7 +401,10 @@ fn a_merge_follows_each_row_through_later_work() {
     is_not_undone(&cluster, &rename, "(note)=(4) already exists");
     cluster.sql("main", "UPDATE t SET v = 'w' WHERE id = 4");
     cluster.sql("main", "VACUUM FULL t");
-    is_not_undone(&cluster, &format!("{rename} --merge --force"), "it was rewritten");
+    cluster.sql("main", "DELETE FROM t WHERE id = 6");
+    is_not_undone(&cluster, &format!("{rename} --merge --force"), "add --trust-keys");
+    undo(&cluster, &format!("{rename} --merge --force --trust-keys"));
+    assert_eq!(cluster.sql("main", "SELECT t::text FROM t WHERE id = 4"), "(4,w,4)");
 
     cluster.sql(
         "main",
@@ -414,10 +415,35 @@ fn a_merge_follows_each_row_through_later_work() {
     let merge = commit(&cluster, "UPDATE p SET v = 0") + " --merge";
     let moving = commit(&cluster, "UPDATE p SET id = 3 WHERE id = 1");
     is_not_undone(&cluster, &merge, &format!("the newest first: {moving}"));
-    let writer = "DELETE FROM p WHERE id = 2; INSERT INTO p VALUES (2, 0)";
-    beside_writer(&cluster, writer, || {
-        is_not_undone(&cluster, &merge, "(2) was written meanwhile")
-    });
+}
+
+/// Hazard H-R3.
+#[test]
+fn a_merge_writes_into_no_row_that_takes_a_key_at_the_last_moment() {
+    let cluster = Cluster::start(&[]);
+    cluster.varve(&words("config set wal_writer_delay 10s"));
+    cluster.sql(
+        "main",
+        "CREATE TABLE t (id int PRIMARY KEY, v int, note text);
+         INSERT INTO t SELECT n, n, 'first' FROM generate_series(1, 3) n",
+    );
+    let merge = commit(&cluster, "UPDATE t SET v = 0") + " --merge";
+    let script = cluster.varve(&words(&format!("undo {merge}")));
+
+    // The second of these rows takes both the key and the place of the deleted one.
+    let place = "SELECT ctid::text FROM t WHERE id = 1";
+    let former = cluster.sql("main", place);
+    cluster.sql("main", "DELETE FROM t WHERE id = 1");
+    cluster.sql("main", "VACUUM t");
+    cluster.sql("main", "COPY t FROM PROGRAM 'echo 7,0,copy; echo 1,0,copy' CSV");
+    assert_eq!(cluster.sql("main", place), former);
+    let (_, said) = cluster.refused(&["psql", "-c", &script]);
+    assert!(said.contains("(1) was written after this script was made"), "{said}");
+
+    let writer = "SET synchronous_commit = off; UPDATE t SET note = 'later' WHERE id = 3;
+        DELETE FROM t WHERE id = 2; INSERT INTO t VALUES (2, 0, 'another')";
+    beside_writer(&cluster, writer, || _ = undo(&cluster, &merge));
+    assert_eq!(rows(&cluster, "t"), "(1,0,copy) (2,0,another) (3,3,later) (7,0,copy)");
 }
 
 /// Hazards H-R4 and H-R5.

@@ -1,4 +1,4 @@
-//! Follows the rows of a table through the WAL after a commit, from each version to the next.
+//! Follows the rows of a commit through the WAL after it, from each version to the next.
 //!
 //! `--merge` finds the present rows by their keys. That is wrong for a row that later work has
 //! deleted or given another key, since its key may now belong to another row (hazard H-R3).
@@ -6,14 +6,15 @@
 //! It does not matter here whether a transaction has committed. The version at a place comes from
 //! the last record that has put one there, and a view tells whether it is visible.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::ops::Range;
 
-use pgformat::records::{INFO_MASK, INIT_PAGE, XACT_MASK, heap, heap2, rmgr, xact};
-use pgformat::transaction::End;
+use pgformat::records::{INFO_MASK, INIT_PAGE, heap, heap2, rmgr};
 use pgformat::wal::{RawRecord, Record, WalError};
 use pgformat::{Cursor, Short};
 use types::{BlockNumber, FileTag, Major, Xid};
 
+use super::blocks::Blocks;
 use super::scanner::may_change_key;
 
 /// `XLH_DELETE_IS_PARTITION_MOVE`
@@ -22,16 +23,16 @@ const DELETE_IS_MOVE: u8 = 1 << 4;
 /// A `ctid`.
 pub type Place = (BlockNumber, u16);
 
-/// What has become of the rows of one file. A row's *origin* is its place right after the commit.
-#[derive(Default)]
+/// What has become of the rows in those blocks of one file that the commit has written. A row's
+/// *origin* is its place right after the commit.
 pub struct Lineage {
-    /// For each place that an update or a delete has named, the origin of the version that is there
-    /// now. A row that was inserted later has none, or one at which no row was visible.
+    /// Those blocks in their order, or `None` for all.
+    blocks: Option<Vec<Range<u64>>>,
+    /// For each place that such a row has had, the origin of the version that is there now. A row
+    /// that was inserted later has none, or one at which no row was visible.
     origins: BTreeMap<Place, Option<Place>>,
     /// For the origins of the rows that may have left their keys, the last write that says so.
     doubts: BTreeMap<Place, Doubt>,
-    /// The transactions of such writes that have not ended.
-    open: BTreeSet<Xid>,
 }
 
 /// A write that may take a row from its key.
@@ -41,7 +42,7 @@ struct Doubt {
     is_to_other_partition: bool,
 }
 
-/// A row that may have left its key.
+/// A row that later work has written.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Trace {
     /// The places of its versions. At most one of those is visible.
@@ -50,8 +51,6 @@ pub struct Trace {
     pub is_in_other_partition: bool,
     /// The last transaction that may have taken it from its key, or 0 if the WAL does not tell.
     pub xid: Xid,
-    /// That one had not ended where the WAL ends.
-    pub is_being_written: bool,
 }
 
 /// Adds a record to the lineages of these `files`.
@@ -61,19 +60,11 @@ pub fn read(
     major: Major,
 ) -> Result<(), WalError> {
     let (manager, info) = raw.kind();
-    let kind = info & if manager == rmgr::XACT { XACT_MASK } else { INFO_MASK & !INIT_PAGE };
+    let kind = info & INFO_MASK & !INIT_PAGE;
     match (manager, kind) {
         (rmgr::HEAP, heap::INSERT | heap::UPDATE | heap::HOT_UPDATE | heap::DELETE)
         | (rmgr::HEAP2, heap2::MULTI_INSERT) => {
             write(files, &Record::decode(raw.bytes, major)?, kind, info & INIT_PAGE != 0)
-        }
-        (rmgr::XACT, xact::COMMIT | xact::COMMIT_PREPARED | xact::ABORT | xact::ABORT_PREPARED) => {
-            let record = Record::decode(raw.bytes, major)?;
-            let end = End::decode(&record)?;
-            for lineage in files.values_mut() {
-                end.xids().for_each(|xid| _ = lineage.open.remove(&xid));
-            }
-            Ok(())
         }
         _ => Ok(()),
     }
@@ -117,40 +108,50 @@ fn write(
 }
 
 impl Lineage {
+    pub fn of(blocks: &Blocks) -> Lineage {
+        Lineage { blocks: blocks.ranges(), origins: BTreeMap::new(), doubts: BTreeMap::new() }
+    }
+
+    fn has_block(&self, block: u64) -> bool {
+        self.blocks.as_ref().is_none_or(|all| {
+            all.get(all.partition_point(|own| own.end <= block))
+                .is_some_and(|own| own.start <= block)
+        })
+    }
+
     fn insert(&mut self, place: Place) {
         self.origins.entry(place).and_modify(|origin| *origin = None);
     }
 
     /// An update, or without a `new` place a delete.
     fn change(&mut self, old: Place, new: Option<Place>, doubt: Option<Doubt>) {
-        let origin = *self.origins.entry(old).or_insert(Some(old));
-        self.origins.extend(new.map(|new| (new, origin)));
-        if let Some((origin, doubt)) = origin.zip(doubt) {
-            self.doubts.insert(origin, doubt);
-            self.open.insert(doubt.xid);
+        if self.has_block(old.0.into()) {
+            self.origins.entry(old).or_insert(Some(old));
+        }
+        if let Some(origin) = self.origins.get(&old).copied().flatten() {
+            self.origins.extend(new.map(|new| (new, Some(origin))));
+            self.doubts.extend(doubt.map(|doubt| (origin, doubt)));
+        } else if let Some(new) = new {
+            self.insert(new);
         }
     }
 
     /// The entries that it holds in memory.
     pub fn count(&self) -> usize {
-        self.origins.len() + self.doubts.len() + self.open.len()
+        self.origins.len() + self.doubts.len()
     }
 
-    /// The rows that may have left their keys, by their origins. An update shows that only while
-    /// its table has a unique index on the key, so otherwise all updated rows are among them.
-    pub fn traces(self, has_kept_indexes: bool) -> BTreeMap<Place, Trace> {
+    /// The rows that later work has written, by their origins.
+    pub fn traces(self) -> BTreeMap<Place, Trace> {
         let trace = |Doubt { xid, is_to_other_partition }| Trace {
             versions: vec![],
             is_in_other_partition: is_to_other_partition,
             xid,
-            is_being_written: self.open.contains(&xid),
         };
         let mut rows =
             BTreeMap::from_iter(self.doubts.into_iter().map(|(at, own)| (at, trace(own))));
         for (place, origin) in self.origins {
-            if let Some(origin) = origin
-                && (!has_kept_indexes || rows.contains_key(&origin))
-            {
+            if let Some(origin) = origin {
                 rows.entry(origin).or_default().versions.push(place);
             }
         }
@@ -162,26 +163,42 @@ impl Lineage {
 mod tests {
     use super::*;
 
+    const DOUBT: Option<Doubt> = Some(Doubt { xid: 7, is_to_other_partition: false });
+
+    fn versions(lineage: Lineage) -> Vec<(Place, Vec<Place>)> {
+        Vec::from_iter(lineage.traces().into_iter().map(|(origin, own)| (origin, own.versions)))
+    }
+
     /// Hazard H-R3.
     #[test]
     fn a_row_is_followed_through_its_versions_and_not_into_a_place_that_another_has_taken() {
-        let doubt = |xid| Some(Doubt { xid, is_to_other_partition: false });
-        let traces = |has_kept_indexes| {
-            let mut lineage = Lineage::default();
-            // The first row is only updated. The second may get another key, and is updated again.
-            lineage.change((0, 1), Some((0, 7)), None);
-            lineage.change((0, 2), Some((1, 1)), doubt(7));
-            lineage.change((1, 1), Some((1, 2)), None);
-            // The third is deleted. Another row takes its place, and then one of the second's.
-            lineage.change((0, 3), None, doubt(8));
-            lineage.open.remove(&8);
-            lineage.insert((0, 3));
-            lineage.change((0, 3), Some((1, 1)), doubt(9));
-            let rows = lineage.traces(has_kept_indexes).into_iter();
-            Vec::from_iter(rows.map(|(origin, own)| (origin, own.versions, own.is_being_written)))
-        };
+        let mut lineage = Lineage::of(&Blocks::Many);
+        // The first row is only updated. The second may get another key, and is updated again.
+        lineage.change((0, 1), Some((0, 7)), None);
+        lineage.change((0, 2), Some((1, 1)), DOUBT);
+        lineage.change((1, 1), Some((1, 2)), None);
+        // The third is deleted. Another row takes its place, and then one of the second's.
+        lineage.change((0, 3), None, DOUBT);
+        lineage.insert((0, 3));
+        lineage.change((0, 3), Some((1, 1)), DOUBT);
 
-        assert_eq!(traces(true), [((0, 2), vec![(0, 2), (1, 2)], true), ((0, 3), vec![], false)]);
-        assert_eq!(traces(false)[0], ((0, 1), vec![(0, 1), (0, 7)], false));
+        assert_eq!(
+            versions(lineage),
+            [((0, 1), vec![(0, 1), (0, 7)]), ((0, 2), vec![(0, 2), (1, 2)]), ((0, 3), vec![])]
+        );
+    }
+
+    #[test]
+    fn rows_of_other_blocks_take_no_memory_but_may_take_a_place() {
+        let mut lineage = Lineage::of(&Blocks::Listed(vec![5, 2]));
+        for block in [0, 3, 4, 6] {
+            lineage.change((block, 1), Some((block, 2)), DOUBT);
+        }
+        assert_eq!(lineage.count(), 0);
+
+        lineage.change((5, 1), Some((9, 1)), None);
+        lineage.change((9, 1), Some((9, 2)), None);
+        lineage.change((0, 2), Some((9, 1)), None);
+        assert_eq!(versions(lineage), [((5, 1), vec![(5, 1), (9, 2)])]);
     }
 }

@@ -31,6 +31,8 @@ const FOR_UNDO: [(&str, &str); 3] =
     [("row_security", "off"), ("lock_timeout", "10s"), ("jit", "off")];
 /// A statement that loads rows ends once it is this long.
 const BATCH_BYTES: usize = 256 << 10;
+/// One statement loads so many [fates](Fate).
+const BATCH_FATES: usize = 5000;
 /// The rows that this transaction has inserted or updated, and those deleted or updated. A row that
 /// moves to another partition counts as it would otherwise.
 const COUNTED: &str = "(SELECT ARRAY[sum(n_tup_ins + n_tup_upd), sum(n_tup_del + n_tup_upd)] \
@@ -40,8 +42,8 @@ const COUNTED: &str = "(SELECT ARRAY[sum(n_tup_ins + n_tup_upd), sum(n_tup_del +
 const USUAL_PATH: &str =
     "PERFORM set_config('search_path', current_setting('varve.search_path'), true);";
 const OWN_PATH: &str = "SET LOCAL search_path = pg_catalog, pg_temp;";
-const RUN_SOON: &str =
-    "Run it soon: a row that takes another's key from now on would get that one's old values.";
+/// The conflict of a row whose [`Fate`] is out of date.
+const TOO_LATE: &str = "was written after this script was made";
 /// The script's last statement but for its `COMMIT`.
 pub const RESULT: &str = "TABLE pg_temp.varve_undone;\n";
 
@@ -106,10 +108,20 @@ pub struct Target {
     pub system_id: i64,
     pub timeline: PgTimelineId,
     pub database: Oid,
-    /// Updated rows that were touched since are no conflict (hazard H-R3).
-    pub merge: bool,
-    /// Nor is a table with other columns or files (hazard H-R8).
+    pub merge: Merge,
+    /// A table with other columns or files is no conflict (hazard H-R8).
     pub force: bool,
+}
+
+/// What an undo does with the rows that later work has written (hazard H-R3).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Merge {
+    /// They are conflicts.
+    Off,
+    /// They are merged where the WAL shows which row is which.
+    ByWal,
+    /// They are merged, and the caller vouches that the same key means the same row.
+    ByKeys,
 }
 
 /// A sequence that the commit has restarted, with the value that it had reached.
@@ -136,29 +148,26 @@ struct Part {
     expected: Option<i64>,
     /// Why its keys do not tell which row is which, so that rows cannot be merged.
     doubt: Option<&'static str>,
-    /// How many of its rows have left their keys.
-    departures: usize,
+    /// How many of its rows have a [`Fate`], if the later WAL has told those.
+    fates: Option<usize>,
 }
 
-/// A row of the commit whose key may now belong to another row.
-pub struct Departure {
-    /// The key that it had, as [`key_of`] prints it.
-    pub key: String,
-    pub fate: Fate,
-}
-
-/// What later work has done to such a row.
+/// What later work has done to a row of the commit.
 pub enum Fate {
     Deleted,
     /// This transaction has given it another key.
     Moved {
         by: Xid,
     },
-    /// It has its key only if its version is still the one with this `xmin`.
-    Open {
+    /// It still has its key, in the version with this `xmin`.
+    Kept {
         xmin: Xid,
     },
 }
+
+/// The rows of a table that later work has written, each with the key that the commit has left it,
+/// as [`key_of`] prints that. The error says why they are not known.
+pub type Fates = Result<Vec<(String, Fate)>, &'static str>;
 
 /// What a commit's updates have done to the keys of a table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -218,7 +227,6 @@ END\n",
         [
             comment(&format!("Reverts {}.", self.target.title)),
             comment("It does all or nothing. What others have computed from its rows stays."),
-            if self.target.merge { comment(RUN_SOON) } else { String::new() },
             "BEGIN ISOLATION LEVEL READ COMMITTED;\n".into(),
             settings_in_sql(&SETTINGS),
             settings_in_sql(&FOR_UNDO),
@@ -248,8 +256,8 @@ END\n",
             );
         }
         text += &format!(
-            "CREATE TEMP TABLE {}_left (key pg_catalog.text, conflict pg_catalog.text,\n    \
-             mover pg_catalog.xid, writer pg_catalog.xid) ON COMMIT DROP;\n",
+            "CREATE TEMP TABLE {}_later (key pg_catalog.text, fate pg_catalog.text,\n    \
+             writer pg_catalog.xid) ON COMMIT DROP;\n",
             part.own
         );
         self.parts.push(part);
@@ -295,39 +303,52 @@ END\n",
             if gone + writes.inserts > 0
                 || writes.updates > rows
                 || part.table.details.has_deferrable_key);
-        if part.matched > 0 && (has_reused_keys || has_moved_keys) {
-            self.forbid_merge("this commit may have given one row's key to another");
+        if part.matched > 0
+            && (has_reused_keys || has_moved_keys)
+            && self.target.merge != Merge::ByKeys
+        {
+            part.doubt = Some("this commit may have given one row's key to another");
         }
     }
 
-    /// Lets the rows of the last table be conflicts unless they are as the commit has left them.
-    pub fn forbid_merge(&mut self, why: &'static str) {
-        self.parts.last_mut().into_iter().for_each(|part| part.doubt = Some(why));
+    /// The tables that have a key, with their numbers.
+    pub fn keyed_tables(&self) -> Vec<(usize, Table)> {
+        let tables = self.parts.iter().map(|part| part.table.clone()).enumerate();
+        tables.filter(|(_, table)| !table.details.key.is_empty()).collect()
     }
 
-    /// Adds rows of the last table whose keys may now belong to others.
-    pub fn add_departures(&mut self, rows: &[Departure]) -> String {
-        let Some(part) = self.parts.last_mut() else { return String::new() };
-        part.departures += rows.len();
-        let row = |Departure { key, fate }: &Departure| {
+    /// Makes the other writers of its tables wait.
+    pub fn lock(&self) -> String {
+        let sources = Vec::from_iter(self.parts.iter().map(|part| part.table.source()));
+        format!("LOCK TABLE {} IN EXCLUSIVE MODE;", sources.join(", "))
+    }
+
+    /// Adds the `fates` of the table with this `number`. A row that is written after those is a
+    /// conflict, since SQL cannot tell whether it is still the same one (hazard H-R3).
+    pub fn add_fates(&mut self, number: usize, fates: Fates) -> Vec<String> {
+        let part = &mut self.parts[number];
+        let Ok(rows) = fates.inspect_err(|why| part.doubt = Some(why)) else { return vec![] };
+        part.fates = Some(rows.len());
+        let row = |(key, fate): &(String, Fate)| {
             let fate = match fate {
-                Fate::Deleted => "NULL, NULL, NULL".into(),
-                Fate::Moved { by } => format!("'has another key now', '{by}', NULL"),
-                Fate::Open { xmin } => {
-                    format!("'was written meanwhile: repeat the undo', NULL, '{xmin}'")
-                }
+                Fate::Deleted => "'deleted', NULL".into(),
+                Fate::Moved { by } => format!("'moved', '{by}'"),
+                Fate::Kept { xmin } => format!("'kept', '{xmin}'"),
             };
             format!("({}, {fate})", constant(Some(key)))
         };
-        let rows = Vec::from_iter(rows.iter().map(row)).join(",\n    ");
-        format!("INSERT INTO pg_temp.{}_left VALUES\n    {rows};\n", part.own)
+        let insert = |rows: &[(String, Fate)]| {
+            let rows = Vec::from_iter(rows.iter().map(row)).join(",\n    ");
+            format!("INSERT INTO pg_temp.{}_later VALUES\n    {rows};\n", part.own)
+        };
+        rows.chunks(BATCH_FATES).map(insert).collect()
     }
 
     /// What to do about conflicts.
     fn advice(&self) -> String {
         let Target { merge, later_commits, .. } = &self.target;
         let mut advice = String::from("If this undo has run already, nothing more is needed. ");
-        if !merge {
+        if *merge == Merge::Off {
             advice += "Otherwise try --merge, which accepts rows that have this commit's values \
                        again, and in other rows that it has updated reverts the columns that still \
                        have its value. ";
@@ -341,6 +362,22 @@ END\n",
         format!(
             "{advice}For tables with a key, you can undo the later commits first, and then this \
              one with --merge. They are among those of '{later_commits}'"
+        )
+    }
+
+    /// The further advice that applies if a merge is not sure of a row.
+    fn advice_on_keys(&self) -> String {
+        const OUTDATED: &str = "\nA printed script knows only the writes from before it was made. \
+            Use --apply, or pause the writers of these rows while you make and run a new one.";
+        const TRUST: &str = "\nIf no row of these tables ever gets a key that another has had, add \
+            --trust-keys, which merges by the keys alone.";
+        let is_in_doubt = |part: &Part| part.doubt.is_some() && !part.table.details.key.is_empty();
+        let is_in_doubt = self.target.merge == Merge::ByWal && self.parts.iter().any(is_in_doubt);
+        format!(
+            "CASE WHEN EXISTS (SELECT FROM pg_temp.varve_conflicts WHERE what = '{TOO_LATE}')
+                THEN {} ELSE {} END",
+            constant(Some(&[OUTDATED, TRUST].concat())),
+            constant(Some(if is_in_doubt { TRUST } else { "" }))
         )
     }
 
@@ -377,11 +414,12 @@ END\n",
             ("xids", Vec::from_iter(target.xids.iter().map(Xid::to_string)).join(",")),
             ("roots", each(&|part| constant(Some(&part.table.relation.name)), ", ")),
             ("place", self.check_place()),
-            ("sources", each(&|part| part.table.source(), ", ")),
+            ("lock", self.lock()),
             ("files", each(&Part::check_files, "\n    ")),
             ("force", target.force.to_string()),
             ("checks", each(&|part| part.check_rows(target.merge), "\n    ")),
             ("advice", constant(Some(&self.advice()))),
+            ("advice_on_keys", self.advice_on_keys()),
             ("usual_path", USUAL_PATH.into()),
             ("own_path", OWN_PATH.into()),
             ("counted", COUNTED.into()),
@@ -481,16 +519,17 @@ impl Part {
     }
 
     /// Finds the present rows, their conflicts, and how many will be written.
-    fn check_rows(&self, merge: bool) -> String {
-        let Part { own, counts: [old, new], departures, table, .. } = self;
+    fn check_rows(&self, merge: Merge) -> String {
+        let Part { own, counts: [old, new], fates, table, .. } = self;
+        let fates = fates.unwrap_or(0);
         let name = constant(Some(&table.relation.name));
         let find = if table.details.key.is_empty() { self.by_text() } else { self.by_key(merge) };
         format!(
             "IF (SELECT count(*) FROM pg_temp.{own}_old) <> {old}
         OR (SELECT count(*) FROM pg_temp.{own}_new) <> {new}
-        OR (SELECT count(*) FROM pg_temp.{own}_left) <> {departures}
+        OR (SELECT count(*) FROM pg_temp.{own}_later) <> {fates}
     THEN RAISE 'some rows of this script were not loaded'; END IF;
-    ANALYZE pg_temp.{own}_old (varve_row), pg_temp.{own}_new (varve_row), pg_temp.{own}_left;
+    ANALYZE pg_temp.{own}_old (varve_row), pg_temp.{own}_new (varve_row), pg_temp.{own}_later;
     {find}
     ANALYZE pg_temp.{own}_now (varve_row, is_inserted);
     INSERT INTO pg_temp.varve_undone SELECT {name},
@@ -503,10 +542,11 @@ impl Part {
     }
 
     /// For a table with a key. `reverts` tells which of the updated columns still have the value
-    /// that the commit has given them. The row with the key of one that has left is another row.
-    /// Only a deleted one may have come back, with all its values.
-    fn by_key(&self, merge: bool) -> String {
+    /// that the commit has given them. Where rows have a [`Fate`], the one with the same key is the
+    /// same row only if its version is known. A deleted one may have come back, with all its values.
+    fn by_key(&self, merge: Merge) -> String {
         let Part { own, table, .. } = self;
+        let (merge, is_followed) = (merge != Merge::Off, self.fates.is_some());
         let source = table.source();
         let name = constant(Some(&table.relation.name));
         let same_key = |alias: &str| {
@@ -532,15 +572,20 @@ impl Part {
         format!(
             "CREATE TEMP TABLE {own}_now ON COMMIT DROP AS
         SELECT n.varve_row, t.tableoid AS leaf, t.ctid AS place,
-            coalesce(t.xmin, l.mover) AS writer,
-            NOT {is_updated} AS is_inserted, l.conflict,
+            coalesce(t.xmin, CASE l.fate WHEN 'moved' THEN l.writer END) AS writer,
+            NOT {is_updated} AS is_inserted,
+            CASE WHEN l.fate = 'moved' THEN 'has another key now'
+                WHEN {is_followed} AND l.fate IS DISTINCT FROM 'deleted'
+                THEN '{TOO_LATE}' END AS conflict,
             t.ctid IS NOT NULL AND (t.xmin = ANY (xids) OR {merge}) AND {is_equal} AS is_untouched,
             CASE WHEN {is_updated} AND t.ctid IS NOT NULL THEN ARRAY[{}]::boolean[] END AS reverts,
             {is_updated} AND (t.ctid IS NULL OR true = ANY (ARRAY[{}]::boolean[])) AS is_kept
         FROM pg_temp.{own}_new n LEFT JOIN pg_temp.{own}_old o ON o.varve_row = n.varve_row
-            LEFT JOIN pg_temp.{own}_left l ON l.key = {new_key}
+            LEFT JOIN pg_temp.{own}_later l ON l.key = {new_key}
             LEFT JOIN {source} t ON {}
-                AND (l.key IS NULL OR t.xmin = l.writer OR l.conflict IS NULL AND {is_equal});
+                AND CASE l.fate WHEN 'deleted' THEN {is_equal} WHEN 'moved' THEN false
+                    WHEN 'kept' THEN t.xmin = l.writer
+                    ELSE t.xmin = ANY (xids) OR NOT {is_followed} END;
     INSERT INTO pg_temp.varve_conflicts
         SELECT {name}, {new_key}, CASE WHEN x.place IS NULL THEN coalesce(x.conflict, 'was deleted')
             ELSE 'was written' END, x.writer
@@ -668,7 +713,7 @@ mod tests {
             system_id: -1,
             timeline: PgTimelineId(1),
             database: 5,
-            merge: false,
+            merge: Merge::Off,
             force: false,
         }
     }

@@ -20,7 +20,7 @@ BEGIN
     END IF;
 
     -- Writers of these tables wait from here on. Readers do not.
-    LOCK TABLE {sources} IN EXCLUSIVE MODE;
+    {lock}
     FOR one IN SELECT ev_class::regclass AS name FROM pg_rewrite WHERE ev_class = ANY (tables) LOOP
         RAISE '% has rewrite rules, which could write anything: drop them for this undo', one.name;
     END LOOP;
@@ -42,7 +42,7 @@ BEGIN
     IF EXISTS (SELECT FROM pg_temp.varve_conflicts) THEN
         RAISE E'nothing was changed, since later work has touched % of these rows. %\n%',
             (SELECT count(*) FROM pg_temp.varve_conflicts),
-            {advice},
+            {advice} || {advice_on_keys},
             (SELECT string_agg(regexp_replace(format('  %s %s %s', name, left(content, 200), what),
                 '[[:cntrl:]]', ' ', 'g'), E'\n')
              FROM (SELECT * FROM pg_temp.varve_conflicts LIMIT 100) first)

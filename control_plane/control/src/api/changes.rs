@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use ::changes::{
-    Bisect, CommitName, Commits, Diff, Event, Job, Login, Moment, Selection, Show, Undo,
+    Bisect, CommitName, Commits, Diff, Event, Job, Login, Merge, Moment, Selection, Show, Undo,
 };
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
@@ -98,6 +98,9 @@ pub struct UndoRequest {
     /// value.
     #[serde(default)]
     merge: bool,
+    /// With `merge`: a row with the same key is the same row, whatever the WAL says or lacks.
+    #[serde(default)]
+    trust_keys: bool,
     /// Even if a table has got other columns or new files since.
     #[serde(default)]
     force: bool,
@@ -257,7 +260,15 @@ pub async fn undo_commit(
     headers: HeaderMap,
     Json(request): Json<UndoRequest>,
 ) -> Result<Response, ApiError> {
-    let UndoRequest { apply, merge, force, database, role, password } = request;
+    let UndoRequest { apply, merge, trust_keys, force, database, role, password } = request;
+    let merge = match (merge, trust_keys) {
+        (false, false) => Merge::Off,
+        (true, false) => Merge::ByWal,
+        (true, true) => Merge::ByKeys,
+        (false, true) => {
+            return Err(ApiError::bad_request(ErrorCode::Invalid, "'trust_keys' needs 'merge'"));
+        }
+    };
     let catalog = state.catalog.get().await?;
     check_address(&catalog, &branch, &headers)?;
     let database = database_in(&catalog, &branch, database)?;

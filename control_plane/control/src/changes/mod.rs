@@ -23,6 +23,7 @@ use catalog::roles::{CONTROL_PLANE, EndpointKind};
 use changes::{Fetching, History, Job, Moment};
 use futures::future::{Either, join_all, select};
 use futures::{FutureExt as _, StreamExt as _};
+use import::writes::OWN_TRANSACTION;
 use node::shared::state::SharedState;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
@@ -120,6 +121,14 @@ impl changes::Cluster for Running {
         let branch = self.branch(branch).await?;
         let (_, end) = history::branch_point(&self.state, &branch, None).await?;
         Ok(history::wal_of(&*self.state.catalog.get().await?, &branch, end.lsn))
+    }
+
+    async fn flush_wal(&self, branch: &str) -> Result<(), ApiError> {
+        // A commit that has written WAL waits for all before it. With this prefix, a refresh does
+        // not take it for somebody's work.
+        let commit = format!("SELECT pg_logical_emit_message(true, '{OWN_TRANSACTION}', '')");
+        let statements = vec!["SET synchronous_commit = on".into(), commit];
+        self.administer(branch, None, statements).await.map(drop)
     }
 
     async fn make_view(&self, moment: &Moment) -> Result<String, ApiError> {
