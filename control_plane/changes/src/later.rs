@@ -86,6 +86,7 @@ impl<'a> Later<'a> {
             let Some(lineage) = self.lineages.remove(&file) else {
                 return Ok(Err("later work has written too many of its rows"));
             };
+            let has_rows_of_undo = lineage.has_rows_of_undo;
             for rows in Vec::from_iter(lineage.traces()).chunks(BATCH_ROWS) {
                 let origins = rows.iter().map(|(origin, _)| origin);
                 let mut then = keys(after, (table, &leaf.name), origins, &is_written).await?;
@@ -97,6 +98,7 @@ impl<'a> Later<'a> {
                 for ((key, _), trace) in rows {
                     let fate = match trace.versions.iter().find_map(|place| now.get(&tid(place))) {
                         None if trace.is_in_other_partition => Fate::Moved { by: trace.xid },
+                        None if has_rows_of_undo => Fate::DeletedBeforeUndo,
                         None => Fate::Deleted,
                         Some((other, _)) if *other != key => Fate::Moved { by: trace.xid },
                         Some((_, xmin)) => Fate::Kept { xmin: *xmin },

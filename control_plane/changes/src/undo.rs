@@ -31,6 +31,7 @@ use crate::view::{failed, log_in};
 
 /// SQLSTATE of a lock that was not granted in time.
 const LOCK_TIMEOUT: &str = "55P03";
+const DEADLOCK: &str = "40P01";
 /// That of `RAISE`. The script's own errors say all that is needed.
 const RAISED: &str = "P0001";
 /// Those of a value, a column and a table that are no longer known, as after a label of an enum was
@@ -93,6 +94,9 @@ impl Sink<'_> {
                 RAISED => message,
                 LOCK_TIMEOUT => "nothing was changed, since other transactions have held locks on \
                                  these tables for 10 s: 'varve top' shows them"
+                    .into(),
+                DEADLOCK => "nothing was changed, since the undo and another transaction have \
+                             waited for each other: repeat it"
                     .into(),
                 code if MISFITS.contains(&code) => format!(
                     "nothing was changed, since the schema no longer fits the rows of that commit: \
@@ -232,7 +236,7 @@ impl Undo {
 
         let mut present = if let Sink::Applied(..) = sink {
             output.begin("locking the tables");
-            sink.run(script.lock()).await?;
+            sink.run(script.lock_early()).await?;
             let opening = async {
                 cluster.flush_wal(&self.branch).await?;
                 later.read(output).await?;
@@ -538,5 +542,6 @@ async fn restarted_sequences(across: &mut Across<'_>) -> Result<Vec<Sequence>, A
 fn counts(row: &Row) -> Counts {
     let text = |at: usize| row.get(at).cloned().flatten().unwrap_or_default();
     let [inserted, updated, deleted, kept] = [1, 2, 3, 4].map(|at| text(at).parse().unwrap_or(0));
-    Counts { table: text(0), inserted, updated, deleted, kept }
+    let first_kept = serde_json::from_str(&text(5)).unwrap_or_default();
+    Counts { table: text(0), inserted, updated, deleted, kept, first_kept }
 }

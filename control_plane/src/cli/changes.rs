@@ -11,7 +11,7 @@ use serde_json::json;
 use crate::cli::branch::path_of;
 use crate::cli::change_stream::{Call, Rows, commit_in_words, print_counts};
 use crate::cli::moment::{self, At};
-use crate::cli::{Options, Session, confirm, duration, warn};
+use crate::cli::{Options, Session, confirm, duration, interrupt, warn};
 
 /// Where a command looks.
 #[derive(Args)]
@@ -204,6 +204,7 @@ impl Undo {
         let mut all = Vec::new();
         let mut own = String::new();
         let call = Call { path, query: vec![], body: Some(body) };
+        let _deferred = apply.then(interrupt::defer);
         let outcome = call.follow(&session, options, |event, text| match event {
             Event::Sql(sql) => text.push_str(&sql),
             Event::Counts(counts) => all.push(counts),
@@ -223,9 +224,13 @@ impl Undo {
         print_counts(&all)?;
         for counts in all.iter().filter(|counts| counts.kept > 0) {
             let table = shown_name(&counts.table);
+            let keys = Vec::from_iter(counts.first_kept.iter().map(|key| shown_name(key)));
+            let more = if counts.kept > keys.len() as u64 { ", …" } else { "" };
             warn(format_args!(
-                "in {table}, {} of the commit's rows keep what later work has made of them",
-                counts.kept
+                "in {table}, {} of the commit's rows keep what later work has made of them: \
+                 {}{more}",
+                counts.kept,
+                keys.join(", ")
             ));
         }
         warn(format_args!(

@@ -42,13 +42,14 @@ fn is_not_undone(cluster: &Cluster, commit: &str, reason: &str) {
     is_refused(cluster, &format!("undo --apply --branch main {commit}"), reason);
 }
 
-/// Runs `undo` while a transaction is open that has run `sql`. That commits once the undo waits.
-fn beside_writer(cluster: &Cluster, sql: &str, undo: impl FnOnce()) {
+/// Runs `undo` while a transaction is open that has run the `first` statements. Once the undo
+/// waits, that runs the `last` ones, and commits.
+fn beside_writer(cluster: &Cluster, [first, last]: [&str; 2], undo: impl FnOnce()) {
     let wait = "DO $$BEGIN FOR i IN 1..600 LOOP
             EXIT WHEN EXISTS (SELECT FROM pg_locks WHERE NOT granted); PERFORM pg_sleep(0.1);
         END LOOP; END$$";
     std::thread::scope(|scope| {
-        scope.spawn(|| cluster.sql("main", &format!("{sql}; {wait}")));
+        scope.spawn(|| cluster.sql("main", &format!("{first}; {wait}; {last}")));
         let sleepers = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'";
         harness::eventually("the writer has written", || cluster.sql("main", sleepers) == "1");
         undo();
@@ -229,7 +230,7 @@ fn an_undo_keeps_all_later_work_or_changes_nothing() {
     // A writer that is still at work is later work too.
     let rename = commit(&cluster, "UPDATE buyers SET name = 'y' WHERE id = 2");
     let writer = "DELETE FROM buyers WHERE id = 2; INSERT INTO buyers VALUES (2, true, 'y')";
-    beside_writer(&cluster, writer, || is_not_undone(&cluster, &rename, "(2) was written"));
+    beside_writer(&cluster, [writer, ""], || is_not_undone(&cluster, &rename, "(2) was written"));
 }
 
 /// Hazards H-R8, H-R10, H-R11 and H-R12.
@@ -442,8 +443,39 @@ fn a_merge_writes_into_no_row_that_takes_a_key_at_the_last_moment() {
 
     let writer = "SET synchronous_commit = off; UPDATE t SET note = 'later' WHERE id = 3;
         DELETE FROM t WHERE id = 2; INSERT INTO t VALUES (2, 0, 'another')";
-    beside_writer(&cluster, writer, || _ = undo(&cluster, &merge));
+    beside_writer(&cluster, [writer, ""], || {
+        let counts = events(&cluster, &format!("undo --apply --branch main {merge}"), "counts");
+        assert_eq!(counts[0]["first_kept"], json!(["(1)", "(2)"]));
+    });
     assert_eq!(rows(&cluster, "t"), "(1,0,copy) (2,0,another) (3,3,later) (7,0,copy)");
+
+    // The commit writes a row twice, and an undo brings that row back after it was deleted.
+    let merge = commit(
+        &cluster,
+        "DELETE FROM t WHERE id = 7; INSERT INTO t VALUES (4, 4, 'new');
+         UPDATE t SET v = 8 WHERE id = 3; UPDATE t SET v = 9 WHERE id = 3",
+    ) + " --merge";
+    cluster.sql("main", "UPDATE t SET note = 'last' WHERE id = 3");
+    undo(&cluster, &commit(&cluster, "DELETE FROM t WHERE id = 3"));
+    is_not_undone(&cluster, &merge, "(3) was deleted, and a later undo may have brought it back");
+    undo(&cluster, &format!("{merge} --trust-keys"));
+    assert_eq!(rows(&cluster, "t"), "(1,0,copy) (2,0,another) (3,3,last) (7,0,copy)");
+
+    let merge = commit(&cluster, "INSERT INTO t VALUES (5)") + " --merge";
+    cluster.sql("main", "ALTER TABLE t DROP CONSTRAINT t_pkey");
+    cluster.sql("main", "UPDATE t SET v = v; INSERT INTO t VALUES (5)");
+    is_not_undone(&cluster, &merge, "(5) is the key of several rows");
+}
+
+#[test]
+fn an_undo_lets_a_writer_pass_that_takes_its_tables_in_another_order() {
+    let cluster = Cluster::start(&[]);
+    cluster
+        .sql("main", "CREATE TABLE a (id int PRIMARY KEY); CREATE TABLE b (LIKE a INCLUDING ALL)");
+    let both = commit(&cluster, "INSERT INTO a VALUES (1); INSERT INTO b VALUES (1)");
+    let writer = ["INSERT INTO b VALUES (2)", "INSERT INTO a VALUES (2)"];
+    beside_writer(&cluster, writer, || _ = undo(&cluster, &both));
+    assert_eq!([rows(&cluster, "a"), rows(&cluster, "b")], ["(2)", "(2)"]);
 }
 
 /// Hazards H-R4 and H-R5.

@@ -145,6 +145,9 @@ pub struct Counts {
     /// reverted.
     #[serde(default)]
     pub kept: u64,
+    /// The keys of the first 100 of those.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub first_kept: Vec<String>,
 }
 
 /// The result of a search.

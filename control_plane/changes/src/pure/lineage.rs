@@ -6,16 +6,17 @@
 //! It does not matter here whether a transaction has committed. The version at a place comes from
 //! the last record that has put one there, and a view tells whether it is visible.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use pgformat::records::{INFO_MASK, INIT_PAGE, heap, heap2, rmgr};
-use pgformat::wal::{RawRecord, Record, WalError};
+use pgformat::wal::{LogicalMessage, RawRecord, Record, WalError};
 use pgformat::{Cursor, Short};
 use types::{BlockNumber, FileTag, Major, Xid};
 
 use super::blocks::Blocks;
 use super::scanner::may_change_key;
+use super::script::MARK;
 
 /// `XLH_DELETE_IS_PARTITION_MOVE`
 const DELETE_IS_MOVE: u8 = 1 << 4;
@@ -25,6 +26,7 @@ pub type Place = (BlockNumber, u16);
 
 /// What has become of the rows in those blocks of one file that the commit has written. A row's
 /// *origin* is its place right after the commit.
+#[derive(Default)]
 pub struct Lineage {
     /// Those blocks in their order, or `None` for all.
     blocks: Option<Vec<Range<u64>>>,
@@ -33,6 +35,11 @@ pub struct Lineage {
     origins: BTreeMap<Place, Option<Place>>,
     /// For the origins of the rows that may have left their keys, the last write that says so.
     doubts: BTreeMap<Place, Doubt>,
+    /// The subtransactions in which later undos have written.
+    undos: BTreeSet<Xid>,
+    /// One of those has inserted rows here. Nothing links such a row to the deleted one that it
+    /// brings back.
+    pub has_rows_of_undo: bool,
 }
 
 /// A write that may take a row from its key.
@@ -66,6 +73,13 @@ pub fn read(
         | (rmgr::HEAP2, heap2::MULTI_INSERT) => {
             write(files, &Record::decode(raw.bytes, major)?, kind, info & INIT_PAGE != 0)
         }
+        (rmgr::LOGICAL_MESSAGE, _) => {
+            let record = Record::decode(raw.bytes, major)?;
+            if LogicalMessage::decode(&record.main).is_ok_and(|own| own.prefix == MARK) {
+                files.values_mut().for_each(|lineage| _ = lineage.undos.insert(record.xid));
+            }
+            Ok(())
+        }
         _ => Ok(()),
     }
 }
@@ -89,7 +103,10 @@ fn write(
                 lineage.insert((page.block, if is_on_new_page { index + 1 } else { number(at)? }));
             }
         }
-        (_, heap::INSERT) => lineage.insert((page.block, number(0)?)),
+        (_, heap::INSERT) => {
+            lineage.has_rows_of_undo |= lineage.undos.contains(&record.xid);
+            lineage.insert((page.block, number(0)?));
+        }
         // `xmax u32 | offset number | bits u8 | flags u8`
         (_, heap::DELETE) => {
             let is_to_other_partition = field(7)?.u8()? & DELETE_IS_MOVE != 0;
@@ -109,7 +126,7 @@ fn write(
 
 impl Lineage {
     pub fn of(blocks: &Blocks) -> Lineage {
-        Lineage { blocks: blocks.ranges(), origins: BTreeMap::new(), doubts: BTreeMap::new() }
+        Lineage { blocks: blocks.ranges(), ..Lineage::default() }
     }
 
     fn has_block(&self, block: u64) -> bool {
@@ -138,7 +155,7 @@ impl Lineage {
 
     /// The entries that it holds in memory.
     pub fn count(&self) -> usize {
-        self.origins.len() + self.doubts.len()
+        self.origins.len() + self.doubts.len() + self.undos.len()
     }
 
     /// The rows that later work has written, by their origins.

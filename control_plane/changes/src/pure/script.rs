@@ -44,6 +44,10 @@ const USUAL_PATH: &str =
 const OWN_PATH: &str = "SET LOCAL search_path = pg_catalog, pg_temp;";
 /// The conflict of a row whose [`Fate`] is out of date.
 const TOO_LATE: &str = "was written after this script was made";
+/// That of a row which is [`Fate::DeletedBeforeUndo`].
+const MAY_BE_BACK: &str = "was deleted, and a later undo may have brought it back";
+/// The prefix of a logical message, by which the WAL shows the writes of an undo.
+pub const MARK: &str = "varve_undo";
 /// The script's last statement but for its `COMMIT`.
 pub const RESULT: &str = "TABLE pg_temp.varve_undone;\n";
 
@@ -155,6 +159,8 @@ struct Part {
 /// What later work has done to a row of the commit.
 pub enum Fate {
     Deleted,
+    /// The same, but an undo has inserted rows since. It may be one of those.
+    DeletedBeforeUndo,
     /// This transaction has given it another key.
     Moved {
         by: Xid,
@@ -317,10 +323,15 @@ END\n",
         tables.filter(|(_, table)| !table.details.key.is_empty()).collect()
     }
 
-    /// Makes the other writers of its tables wait.
-    pub fn lock(&self) -> String {
-        let sources = Vec::from_iter(self.parts.iter().map(|part| part.table.source()));
-        format!("LOCK TABLE {} IN EXCLUSIVE MODE;", sources.join(", "))
+    /// The statements that make the other writers of its tables wait, ahead of the last block.
+    pub fn lock_early(&self) -> String {
+        format!("{OWN_PATH}\n{}", block(&self.lock()))
+    }
+
+    fn lock(&self) -> String {
+        let sources = self.parts.iter().map(|part| constant(Some(&part.table.source())));
+        let sources = Vec::from_iter(sources).join(", ");
+        fill(include_str!("lock.sql").trim_end(), &[("sources", sources)])
     }
 
     /// Adds the `fates` of the table with this `number`. A row that is written after those is a
@@ -332,6 +343,7 @@ END\n",
         let row = |(key, fate): &(String, Fate)| {
             let fate = match fate {
                 Fate::Deleted => "'deleted', NULL".into(),
+                Fate::DeletedBeforeUndo => "'unsure', NULL".into(),
                 Fate::Moved { by } => format!("'moved', '{by}'"),
                 Fate::Kept { xmin } => format!("'kept', '{xmin}'"),
             };
@@ -360,30 +372,40 @@ END\n",
             }));
         }
         format!(
-            "{advice}For tables with a key, you can undo the later commits first, and then this \
-             one with --merge. They are among those of '{later_commits}'"
+            "{advice}For tables with a key, you can also undo the later commits first, and then \
+             this one with --merge. They are among those of '{later_commits}'"
         )
     }
 
-    /// The further advice that applies if a merge is not sure of a row.
+    /// The expression for the advice that comes first if a merge is not sure of a row.
     fn advice_on_keys(&self) -> String {
-        const OUTDATED: &str = "\nA printed script knows only the writes from before it was made. \
-            Use --apply, or pause the writers of these rows while you make and run a new one.";
-        const TRUST: &str = "\nIf no row of these tables ever gets a key that another has had, add \
-            --trust-keys, which merges by the keys alone.";
-        let is_in_doubt = |part: &Part| part.doubt.is_some() && !part.table.details.key.is_empty();
+        const OUTDATED: &str = "A printed script knows only the writes from before it was made. \
+            Pause the writers of these rows while you make and run a new one, or use --apply if \
+            this is a branch of Varve. ";
+        const TRUST: &str = "If no row of these tables ever gets a key that another has had, add \
+            --trust-keys, which merges by the keys alone. ";
+        let is_in_doubt = |part: &Part| {
+            !part.table.details.key.is_empty() && (part.doubt.is_some() || part.expected.is_some())
+        };
         let is_in_doubt = self.target.merge == Merge::ByWal && self.parts.iter().any(is_in_doubt);
+        let has = |what| format!("'{what}' IN (SELECT what FROM pg_temp.varve_conflicts)");
         format!(
-            "CASE WHEN EXISTS (SELECT FROM pg_temp.varve_conflicts WHERE what = '{TOO_LATE}')
-                THEN {} ELSE {} END",
+            "CASE WHEN {} THEN {}
+                WHEN {is_in_doubt} OR {} THEN {} ELSE '' END",
+            has(TOO_LATE),
             constant(Some(&[OUTDATED, TRUST].concat())),
-            constant(Some(if is_in_doubt { TRUST } else { "" }))
+            has(MAY_BE_BACK),
+            constant(Some(TRUST))
         )
     }
 
-    /// The last table must still have `count` rows that the commit has written (hazard H-R3).
+    /// The commit has written `count` rows of the last table. If some of those are not among the
+    /// rows that differ, all must still be as it has left them (hazard H-R3).
     pub fn expect_written(&mut self, count: Option<i64>) {
-        self.parts.last_mut().into_iter().for_each(|part| part.expected = count);
+        let Some(part) = self.parts.last_mut() else { return };
+        if self.target.merge != Merge::ByKeys || part.table.details.key.is_empty() {
+            part.expected = count.filter(|count| count.unsigned_abs() != part.counts[1]);
+        }
     }
 
     /// The statements for the batches that are longer than `len`.
@@ -423,6 +445,7 @@ END\n",
             ("usual_path", USUAL_PATH.into()),
             ("own_path", OWN_PATH.into()),
             ("counted", COUNTED.into()),
+            ("mark", MARK.into()),
             ("writes", Vec::from_iter(writes).join(",\n            ")),
             ("order", order),
             ("sequences", Vec::from_iter(sequences.iter().map(advance)).join("\n    ")),
@@ -536,17 +559,22 @@ impl Part {
         {old} - count(*) FILTER (WHERE NOT is_inserted),
         count(*) FILTER (WHERE true = ANY (reverts)),
         count(*) FILTER (WHERE is_inserted),
-        count(*) FILTER (WHERE is_kept) FROM pg_temp.{own}_now;{}",
+        count(*) FILTER (WHERE is_kept),
+        pg_catalog.array_to_json(ARRAY(SELECT {} FROM pg_temp.{own}_new n
+            JOIN pg_temp.{own}_now x ON x.varve_row = n.varve_row AND x.is_kept
+            ORDER BY n.varve_row LIMIT 100)) FROM pg_temp.{own}_now;{}",
+            key_of(table, "n"),
             self.check_written()
         )
     }
 
     /// For a table with a key. `reverts` tells which of the updated columns still have the value
     /// that the commit has given them. Where rows have a [`Fate`], the one with the same key is the
-    /// same row only if its version is known. A deleted one may have come back, with all its values.
+    /// same row only if its version is known. A deleted one may come back with all its values.
     fn by_key(&self, merge: Merge) -> String {
         let Part { own, table, .. } = self;
-        let (merge, is_followed) = (merge != Merge::Off, self.fates.is_some());
+        let merge = merge != Merge::Off;
+        let is_followed = self.fates.is_some();
         let source = table.source();
         let name = constant(Some(&table.relation.name));
         let same_key = |alias: &str| {
@@ -565,8 +593,12 @@ impl Part {
                 let [old, new, present] = ["o", "n", "t"].map(|alias| text_of(alias, [own]));
                 format!("{old} <> {new} AND {present} {test} {new}")
             };
-            Vec::from_iter(self.updated_columns().map(one)).join(", ")
+            format!(
+                "ARRAY[{}]::boolean[]",
+                Vec::from_iter(self.updated_columns().map(one)).join(", ")
+            )
         };
+        let [reverts, differs] = ["=", "<>"].map(compare);
         let is_updated = "o.varve_row IS NOT NULL";
 
         format!(
@@ -574,31 +606,33 @@ impl Part {
         SELECT n.varve_row, t.tableoid AS leaf, t.ctid AS place,
             coalesce(t.xmin, CASE l.fate WHEN 'moved' THEN l.writer END) AS writer,
             NOT {is_updated} AS is_inserted,
-            CASE WHEN l.fate = 'moved' THEN 'has another key now'
-                WHEN {is_followed} AND l.fate IS DISTINCT FROM 'deleted'
-                THEN '{TOO_LATE}' END AS conflict,
+            CASE l.fate WHEN 'moved' THEN 'has another key now' WHEN 'deleted' THEN NULL
+                WHEN 'unsure' THEN CASE WHEN t.ctid IS NOT NULL AND true = ANY ({reverts})
+                    THEN '{MAY_BE_BACK}' END
+                ELSE CASE WHEN t.ctid IS NULL AND {is_followed} THEN '{TOO_LATE}' END
+            END AS conflict,
             t.ctid IS NOT NULL AND (t.xmin = ANY (xids) OR {merge}) AND {is_equal} AS is_untouched,
-            CASE WHEN {is_updated} AND t.ctid IS NOT NULL THEN ARRAY[{}]::boolean[] END AS reverts,
-            {is_updated} AND (t.ctid IS NULL OR true = ANY (ARRAY[{}]::boolean[])) AS is_kept
+            CASE WHEN {is_updated} AND t.ctid IS NOT NULL THEN {reverts} END AS reverts,
+            {is_updated} AND (t.ctid IS NULL OR true = ANY ({differs})) AS is_kept
         FROM pg_temp.{own}_new n LEFT JOIN pg_temp.{own}_old o ON o.varve_row = n.varve_row
             LEFT JOIN pg_temp.{own}_later l ON l.key = {new_key}
             LEFT JOIN {source} t ON {}
                 AND CASE l.fate WHEN 'deleted' THEN {is_equal} WHEN 'moved' THEN false
-                    WHEN 'kept' THEN t.xmin = l.writer
+                    WHEN 'unsure' THEN true WHEN 'kept' THEN t.xmin = l.writer
                     ELSE t.xmin = ANY (xids) OR NOT {is_followed} END;
     INSERT INTO pg_temp.varve_conflicts
-        SELECT {name}, {new_key}, CASE WHEN x.place IS NULL THEN coalesce(x.conflict, 'was deleted')
-            ELSE 'was written' END, x.writer
+        SELECT {name}, {new_key}, coalesce(x.conflict,
+            CASE WHEN x.place IS NULL THEN 'was deleted' ELSE 'was written' END), x.writer
         FROM pg_temp.{own}_now x JOIN pg_temp.{own}_new n ON n.varve_row = x.varve_row
-        WHERE NOT x.is_untouched AND
-            (x.is_inserted OR NOT {may_differ} OR x.place IS NULL AND x.conflict IS NOT NULL)
+        WHERE NOT x.is_untouched AND (x.is_inserted OR NOT {may_differ} OR x.conflict IS NOT NULL)
+        UNION ALL SELECT {name}, {new_key}, 'is the key of several rows now', NULL
+        FROM pg_temp.{own}_new n WHERE {merge} AND n.varve_row IN (SELECT varve_row
+            FROM pg_temp.{own}_now GROUP BY varve_row HAVING pg_catalog.count(*) > 1)
         UNION ALL SELECT {name}, {old_key}, 'exists again', t.xmin
         FROM pg_temp.{own}_old o JOIN {source} t ON {}
         WHERE NOT EXISTS (SELECT FROM pg_temp.{own}_now x WHERE x.varve_row = o.varve_row)
             AND NOT EXISTS (SELECT FROM pg_temp.{own}_now x
                 WHERE x.is_inserted AND x.leaf = t.tableoid AND x.place = t.ctid);",
-            compare("="),
-            compare("<>"),
             same_key("n"),
             same_key("o")
         )
@@ -766,6 +800,6 @@ mod tests {
             Vec::from_iter(first),
             ["BEGIN", "DO", "CREATE", "CREATE", "CREATE", "INSERT", "DO"]
         );
-        assert!(text.contains(&format!("LOCK TABLE ONLY {}", table.relation.name)));
+        assert!(text.contains(&format!("ARRAY[{}]", constant(Some(&table.source())))));
     }
 }

@@ -27,7 +27,8 @@ BEGIN
     {files}
     IF moved <> '{}' AND NOT {force} THEN
         RAISE 'since that commit, % has got other columns, partitions or files, so its old values '
-            'may mean something else now. If they do not, as after VACUUM FULL, add --force',
+            'may mean something else now. If they do not, as after VACUUM FULL, add --force. '
+            'If the table was truncated since, undo that first',
             (SELECT string_agg(DISTINCT name, ', ') FROM unnest(moved) name);
     END IF;
 
@@ -36,16 +37,16 @@ BEGIN
     CREATE TEMP TABLE varve_conflicts (name text, content text, what text, writer xid)
         ON COMMIT DROP;
     CREATE TEMP TABLE varve_undone (name text, inserted bigint, updated bigint, deleted bigint,
-        kept bigint) ON COMMIT DROP;
+        kept bigint, first_kept json) ON COMMIT DROP;
     {checks}
     {own_path}
     IF EXISTS (SELECT FROM pg_temp.varve_conflicts) THEN
         RAISE E'nothing was changed, since later work has touched % of these rows. %\n%',
             (SELECT count(*) FROM pg_temp.varve_conflicts),
-            {advice} || {advice_on_keys},
+            {advice_on_keys} || {advice},
             (SELECT string_agg(regexp_replace(format('  %s %s %s', name, left(content, 200), what),
                 '[[:cntrl:]]', ' ', 'g'), E'\n')
-             FROM (SELECT * FROM pg_temp.varve_conflicts LIMIT 100) first)
+             FROM (SELECT * FROM pg_temp.varve_conflicts LIMIT 20) first)
         USING DETAIL = json_build_object('transactions', ARRAY(SELECT DISTINCT writer::text::bigint
             FROM pg_temp.varve_conflicts WHERE writer <> '0' LIMIT 100));
     ELSIF NOT EXISTS (SELECT FROM pg_temp.varve_undone WHERE inserted + updated + deleted > 0) THEN
@@ -71,6 +72,7 @@ BEGIN
     -- swap unique values, so a second attempt deletes and inserts such rows.
     FOREACH swaps IN ARRAY ARRAY[false, true] LOOP
         BEGIN
+            PERFORM pg_catalog.pg_logical_emit_message(true, '{mark}', ''::text);
             before := {counted};
             WITH {writes}
             SELECT ARRAY[{order}] INTO written;
