@@ -89,13 +89,16 @@ impl Catalog {
         deleted_at.unwrap_or_default().max(branch.created_at) < since
     }
 
-    /// Turns on what a project holds back, even if it is deleted. Its endpoints need a restart.
+    /// Turns on what a project holds back. Its endpoints need a restart. A deleted one cannot be
+    /// asked for its subscriptions, so only its expiry goes on, and it is recovered on hold.
     pub fn end_hold(&mut self, name: &str) {
         let Some(mut project) = self.projects.get(name).cloned() else {
             self.first.hold.take_if(|_| name == DEFAULT_PROJECT);
             return;
         };
-        let follows = project.system.hold.take().is_some() && project.deleted_at.is_none();
+        let Some(hold) = project.system.hold else { return };
+        project.system.hold = project.deleted_at.map(|since| Hold { since, ..hold });
+        let follows = project.system.hold.is_none();
         self.projects.put(project);
         if follows {
             self.resume_following(name);
@@ -262,5 +265,21 @@ mod tests {
         assert_eq!(catalog.original_of("old"), None);
         catalog.end_hold("old");
         assert!(follows(&catalog));
+    }
+
+    #[test]
+    fn a_project_that_is_deleted_when_the_hold_ends_expires_or_is_recovered_on_hold() {
+        let second = |count| Timestamp::from_second(count).unwrap();
+        let mut catalog = catalog();
+        add_import(&mut catalog, "shop", TimelineId([7; 16]), false).unwrap();
+        let main = Branch { created_at: second(1), ..catalog.main_of("shop").unwrap().clone() };
+        catalog.delete_project("shop", second(5), second(20)).unwrap();
+        catalog.put_on_hold(1, second(10)).unwrap();
+        assert!(catalog.holds_expiry_of(&main));
+
+        catalog.end_hold("shop");
+        assert!(!catalog.holds_expiry_of(&main));
+        catalog.recover_project("shop").unwrap();
+        assert!(catalog.projects_on_hold().any(|name| name == "shop"));
     }
 }

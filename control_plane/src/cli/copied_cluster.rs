@@ -10,16 +10,20 @@
 //! next start notices the copy again, and repeats this. After a later one the hold stays, and
 //! `varve status` says how to end it.
 
+use std::path::Path;
 use std::time::Duration;
 
+use anyhow::ensure;
 use catalog::Catalog;
 use catalog::operation::Operation;
+use catalog::roles::CONTROL_PLANE;
 use catalog::store::catalog_store::CatalogStore;
 use control::backups::hold::{Resume, Resumed};
 use indicatif::ProgressBar;
 use jiff::Timestamp;
 use node::directory::cluster::Cluster;
 use node::directory::settings;
+use node::processes::Processes;
 
 use crate::cli::{Session, block_on, warn};
 
@@ -32,14 +36,18 @@ pub struct Held {
     notice: String,
 }
 
-/// Puts the stopped `cluster` on hold if it is such a copy. Call this before
-/// [`Cluster::adopt_edits`].
+/// Puts the stopped `cluster` on hold if it is such a copy, and gives it other ports if its
+/// original is running. Call this before [`Cluster::adopt_edits`].
 pub fn hold(cluster: &Cluster) -> anyhow::Result<Option<Held>> {
     let Some(original) = settings::original_of(&cluster.dir, &cluster.settings) else {
         return Ok(None);
     };
     // Otherwise the hold would be written to the original's catalog.
     settings::check_not_shared(&cluster.dir, &cluster.settings)?;
+    if Processes::new(&original).is_running(CONTROL_PLANE) {
+        cluster.take_new_ports()?;
+        warn("this copy has got other ports, since its original is running");
+    }
 
     let notice = format!(
         "this is a copy of the cluster in {}, so its backups, refreshes, following, expiry, \
@@ -65,12 +73,26 @@ pub fn hold(cluster: &Cluster) -> anyhow::Result<Option<Held>> {
                     .projects
                     .all()
                     .all(|own| own.import.is_none() || own.deleted_at.is_some())
-                && catalog.projects_on_hold().next().is_none();
+                && catalog.projects_on_hold().all(|name| catalog.check_project(name).is_err());
             catalog.put_on_hold(rand::random(), Timestamp::now())?;
             Ok(may_be_independent)
         };
         Ok(Some(Held { may_be_independent: store.update(hold).await?, notice }))
     })
+}
+
+/// Fails if the `original` has run since the copy was made. The store that the two share then has
+/// newer data than the copy's safekeepers.
+pub fn check_original_has_rested(copy: &Cluster, original: &Path) -> anyhow::Result<()> {
+    let last_start = |dir: &Path| Some(Processes::new(dir).find(CONTROL_PLANE)?.record.started_at);
+    ensure!(
+        last_start(&copy.dir).zip(last_start(original)).is_none_or(|(own, other)| own == other),
+        "the cluster in {} has run since this copy of it was made, so its store no longer has the \
+         state of the copy. Stop it and copy it again, or go back with 'varve branch create --at' \
+         there",
+        original.display()
+    );
+    Ok(())
 }
 
 impl Held {

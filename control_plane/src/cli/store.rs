@@ -80,6 +80,9 @@ impl Store {
         );
 
         let original = settings::original_with_same_store(&cluster.dir, &cluster.settings);
+        if let Some(original) = &original {
+            copied_cluster::check_original_has_rested(&cluster, original)?;
+        }
         let mut bytes = block_on(copy(&cluster, &new, false))?;
         let processes = Processes::new(&cluster.dir);
         if processes.is_running(CONTROL_PLANE) {

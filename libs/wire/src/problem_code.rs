@@ -240,8 +240,8 @@ problem_codes! {
             "expired backups cannot be deleted",
             "allow deletions in their store, or set `--keep forever`";
         OnHold = "on-hold":
-            "the data comes from a backup, and its original may still run. Backups, refreshes, \
-             following, expiry, subscriptions and `pg_cron` are off",
+            "the data comes from a backup or a copied directory, and its original may still run. \
+             Backups, refreshes, following, expiry, subscriptions and `pg_cron` are off",
             "once the original is gone, run `varve backup resume`";
     }
 

@@ -70,6 +70,16 @@ fn a_copied_or_renamed_directory_uses_its_own_objects_and_git_takes_none() {
     );
     cluster.varve(&["up"]);
     assert_eq!(cluster.sql("dev", WORKERS), "0");
+
+    // The unfinished copy of a table has a slot of its own.
+    cluster.sql(
+        "dev",
+        "ALTER SUBSCRIPTION s SET (slot_name = NONE);
+         INSERT INTO pg_subscription_rel SELECT oid, 't'::regclass, 'f' FROM pg_subscription",
+    );
+    assert!(cluster.refused(&["backup", "resume"]).1.contains("s on 'dev'"));
+    cluster.sql("dev", "DROP SUBSCRIPTION s");
+    cluster.varve(&["backup", "resume"]);
 }
 
 #[test]
@@ -81,15 +91,16 @@ fn a_copy_leaves_the_backups_and_the_slot_of_its_original_alone() {
     source.await_answer(SLOTS, "1");
 
     let copy = copy_of(&cluster);
+    cluster.varve(&["up"]);
     let original = std::mem::replace(&mut cluster.dir, copy);
     cluster.varve(&["up"]);
+    assert_eq!(cluster.sql("main", WORKERS), "0", "it runs beside its original");
     assert!(cluster.refused(&["backup", "now"]).1.contains("varve backup resume"));
     cluster.varve(&["project", "delete", "prod", "--now"]);
     cluster.varve(&["down"]);
     assert_eq!(source.sql(SLOTS), "1");
 
     cluster.dir = original;
-    cluster.varve(&["up"]);
     assert!(!cluster.problems().contains("on hold"));
 }
 
@@ -114,9 +125,13 @@ fn a_copy_does_not_start_on_the_store_of_its_original() {
     assert!(cluster.refused(&["backup", "now"]).1.contains("varve backup resume"));
     cluster.varve(&["down"]);
 
-    cluster.dir = original;
+    std::fs::remove_dir_all(std::mem::replace(&mut cluster.dir, original)).expect("the copy");
+    let late = copy_of(&cluster);
     cluster.varve(&["up"]);
     assert_eq!(cluster.sql("main", "TABLE t"), "1");
+    let original = std::mem::replace(&mut cluster.dir, late);
+    assert!(cluster.refused(&["store", "move", &own]).1.contains("has run since"));
+    cluster.dir = original;
 }
 
 #[test]

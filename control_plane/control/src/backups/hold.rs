@@ -10,6 +10,7 @@ use node::shared::state::SharedState;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 use types::Generation;
+use wire::compute::Task;
 use wire::http::{ApiError, ErrorCode};
 
 use super::{LOOK_TIMEOUT, job, open};
@@ -37,7 +38,7 @@ pub struct Resumed {
     pub projects: Vec<String>,
     /// Whether the backups were.
     pub backups: bool,
-    /// Why some endpoints were not restarted.
+    /// Why some endpoints were not restarted, and what stays on hold.
     pub warnings: Vec<String>,
 }
 
@@ -69,33 +70,57 @@ fn resumed_projects(catalog: &Catalog, only: Option<&str>) -> Vec<String> {
     catalog.projects_on_hold().filter(is_meant).map(String::from).collect()
 }
 
-/// The subscriptions of a branch that have a slot, for people. An endpoint that had no node
-/// is stopped again, since the nodes may not have room for all. A crash in between leaves it
-/// running.
+/// The names of the subscriptions of a started branch that may have slots on their publishers. The
+/// first copy of a table has a slot of its own, whatever its subscription's `slot_name` is.
+async fn subscriptions_with_slots(
+    state: &SharedState,
+    branch: &Branch,
+) -> Result<Vec<String>, ApiError> {
+    const DATABASES: &str = "SELECT encode(namesend(datname), 'hex') FROM pg_database
+        WHERE oid IN (SELECT subdbid FROM pg_subscription)";
+    const WITH_SLOTS: &str = "SELECT encode(namesend(subname), 'hex') FROM pg_subscription
+        WHERE subdbid = (SELECT oid FROM pg_database WHERE datname = current_database())
+            AND (subslotname <> '' OR oid IN
+                (SELECT srsubid FROM pg_subscription_rel WHERE srsubstate IN ('i', 'd', 'f')))";
+    let names = async |database: Option<String>, query: &str| {
+        let task = Task::Sql { database, statements: vec![query.into()] };
+        let rows = tasks::run(state, branch, &task).await?;
+        Ok::<_, ApiError>(Vec::from_iter(
+            rows.iter().flatten().flatten().map(|own| tasks::name_in(own)),
+        ))
+    };
+    let mut all = Vec::new();
+    for database in names(None, DATABASES).await? {
+        all.extend(names(Some(database), WITH_SLOTS).await?);
+    }
+    Ok(all)
+}
+
+/// Those of any branch, for people. An endpoint that had no node is stopped again, since the nodes
+/// may not have room for all. A crash in between leaves it running.
 async fn subscriptions_of(state: &SharedState, branch: &Branch) -> Result<Vec<String>, ApiError> {
     let name = &branch.name;
-    let query =
-        "SELECT encode(namesend(subname), 'hex') FROM pg_subscription WHERE subslotname <> ''";
     let asking = async {
         if branch.placement.is_stopped {
             endpoints::start(state, name, EndpointKind::Primary).await?;
         }
         let started = state.catalog.get().await?.same_branch(branch)?.clone();
-        tasks::run(state, &started, &tasks::sql([query.into()])).await
+        subscriptions_with_slots(state, &started).await
     };
-    let rows = asking.await;
+    let names = asking.await;
     if branch.placement.is_stopped {
         endpoints::stop_again(state, branch).await?;
     } else if !branch.placement.should_run {
         endpoints::stop(state, name, EndpointKind::Primary).await?;
     }
-    let rows = rows.map_err(|error| {
-        let message =
-            format!("'{name}' may have subscriptions, which --force passes over: {error}");
+    let names = names.map_err(|error| {
+        let message = format!(
+            "'{name}' may have subscriptions, which 'varve backup resume --force' passes over: \
+             {error}"
+        );
         ApiError { message, ..error }
     })?;
-    let names = rows.iter().flatten().flatten().map(|own| tasks::name_in(own));
-    Ok(names.map(|own| format!("{own} on '{name}'")).collect())
+    Ok(names.iter().map(|own| format!("{own} on '{name}'")).collect())
 }
 
 /// Fails if subscriptions still have the slots of the original. They would go on where that has
@@ -120,8 +145,9 @@ async fn check_subscriptions(state: &SharedState, only: Option<&str>) -> Result<
         "these subscriptions use the slots of their originals: {}. They would take changes away \
          from those, and miss what those have received since this copy was made. Run ALTER \
          SUBSCRIPTION … DISABLE and ALTER SUBSCRIPTION … SET (slot_name = NONE) for them, and \
-         later copy their tables anew. If the original is gone and nothing was published in that \
-         time, repeat this with --force",
+         later copy their tables anew. One that is still named then has not finished its first \
+         copy: drop it now, while the hold keeps it from its publisher. If the original is gone \
+         and nothing was published in that time, add --force to 'varve backup resume'",
         found.join(", ")
     );
     Err(ApiError::conflict(ErrorCode::Conflict, message))
@@ -161,7 +187,12 @@ pub async fn resume(state: &SharedState, wanted: Resume) -> Result<Resumed, ApiE
     let branches = resumed.projects.iter().flat_map(|name| catalog.live_branches_of(name));
     let awake = branches.filter(|branch| !branch.is_followed && job::is_awake(state, branch));
     let restarts = Vec::from_iter(awake.map(|branch| restart(state, &branch.name)));
-    let warnings = stream::iter(restarts).buffered(STARTS_MAX).concat().await;
+    let mut warnings = stream::iter(restarts).buffered(STARTS_MAX).concat().await;
+    if catalog.backups.as_ref().is_some_and(|own| own.is_on_hold) {
+        let rest = "the backups stay on hold until 'varve backup resume' runs without --project \
+                    and without VARVE_PROJECT";
+        warnings.push(rest.into());
+    }
     Ok(Resumed { warnings, ..resumed })
 }
 

@@ -253,6 +253,27 @@ impl Cluster {
         sync_dir(&self.dir)
     }
 
+    /// Gives the roles of this stopped cluster other ports on loopback. Safe to repeat.
+    pub fn take_new_ports(&self) -> anyhow::Result<()> {
+        let Settings { api, pageserver, .. } = &self.settings;
+        let file = self.dir.join(SETTINGS_FILE);
+        let mut text = Toml::read(&file)?.text;
+        let addresses = [api, &pageserver.listen_pg, &pageserver.listen_http];
+        for (old, port) in addresses.into_iter().zip(free_ports(addresses.len())?) {
+            let host = old.rsplit_once(':').map_or("127.0.0.1", |(host, _)| host);
+            for quote in ['"', '\''] {
+                text = text.replace(&format!("{old}{quote}"), &format!("{host}:{port}{quote}"));
+            }
+        }
+        write_private(&file, &text)?;
+
+        let numbers = Vec::from_iter(self.safekeepers.last_read().iter().map(|own| own.node_id.0));
+        self.set_safekeepers(&new_nodes(numbers.into_iter())?)?;
+        // The node chooses those that this file lacks.
+        write_private(&self.dir.join(PROXY_PORTS_FILE), "")?;
+        sync_dir(&self.dir)
+    }
+
     /// Puts this machine's address into `cluster.toml`. The retention period leaves that file,
     /// since any host may change it from now on.
     pub fn set_address(&self, address: &str) -> anyhow::Result<()> {
