@@ -322,7 +322,7 @@ fn an_undo_works_with_the_functions_types_and_triggers_that_schemas_have() {
     );
     let mixed = "UPDATE shirts SET name = 'B'; INSERT INTO buyers VALUES (1);
         CREATE TEMP TABLE passing (v int) ON COMMIT DROP; TRUNCATE rest";
-    undo(&cluster, &commit(&cluster, mixed));
+    undo(&cluster, &(commit(&cluster, mixed) + " --merge"));
     let all = ["shirts", "buyers", "audit", "seats"].map(|table| rows(&cluster, table));
     assert_eq!(all, ["(s,A)", "", "", "(1) (2) (3)"]);
     let index = commit(&cluster, "DELETE FROM shirts; CREATE INDEX ON audit (lower(what))");

@@ -324,14 +324,18 @@ END\n",
     }
 
     /// The statements that make the other writers of its tables wait, ahead of the last block.
-    pub fn lock_early(&self) -> String {
-        format!("{OWN_PATH}\n{}", block(&self.lock()))
+    pub fn lock_early(&mut self) -> String {
+        format!("{}{OWN_PATH}\n{}", self.flush(0), block(&self.lock()))
     }
 
     fn lock(&self) -> String {
-        let sources = self.parts.iter().map(|part| constant(Some(&part.table.source())));
-        let sources = Vec::from_iter(sources).join(", ");
-        fill(include_str!("lock.sql").trim_end(), &[("sources", sources)])
+        fill(include_str!("lock.sql").trim_end(), &[("roots", self.roots())])
+    }
+
+    /// The names of its tables, as constants.
+    fn roots(&self) -> String {
+        let names = self.parts.iter().map(|part| constant(Some(&part.table.relation.name)));
+        Vec::from_iter(names).join(", ")
     }
 
     /// Adds the `fates` of the table with this `number`. A row that is written after those is a
@@ -434,7 +438,7 @@ END\n",
 
         let values = [
             ("xids", Vec::from_iter(target.xids.iter().map(Xid::to_string)).join(",")),
-            ("roots", each(&|part| constant(Some(&part.table.relation.name)), ", ")),
+            ("roots", self.roots()),
             ("place", self.check_place()),
             ("lock", self.lock()),
             ("files", each(&Part::check_files, "\n    ")),
@@ -607,8 +611,7 @@ impl Part {
             coalesce(t.xmin, CASE l.fate WHEN 'moved' THEN l.writer END) AS writer,
             NOT {is_updated} AS is_inserted,
             CASE l.fate WHEN 'moved' THEN 'has another key now' WHEN 'deleted' THEN NULL
-                WHEN 'unsure' THEN CASE WHEN t.ctid IS NOT NULL AND true = ANY ({reverts})
-                    THEN '{MAY_BE_BACK}' END
+                WHEN 'unsure' THEN '{MAY_BE_BACK}'
                 ELSE CASE WHEN t.ctid IS NULL AND {is_followed} THEN '{TOO_LATE}' END
             END AS conflict,
             t.ctid IS NOT NULL AND (t.xmin = ANY (xids) OR {merge}) AND {is_equal} AS is_untouched,
@@ -617,8 +620,8 @@ impl Part {
         FROM pg_temp.{own}_new n LEFT JOIN pg_temp.{own}_old o ON o.varve_row = n.varve_row
             LEFT JOIN pg_temp.{own}_later l ON l.key = {new_key}
             LEFT JOIN {source} t ON {}
-                AND CASE l.fate WHEN 'deleted' THEN {is_equal} WHEN 'moved' THEN false
-                    WHEN 'unsure' THEN true WHEN 'kept' THEN t.xmin = l.writer
+                AND CASE WHEN l.fate IN ('deleted', 'unsure') THEN {is_equal}
+                    WHEN l.fate IS NOT NULL THEN l.fate = 'kept' AND t.xmin = l.writer
                     ELSE t.xmin = ANY (xids) OR NOT {is_followed} END;
     INSERT INTO pg_temp.varve_conflicts
         SELECT {name}, {new_key}, coalesce(x.conflict,
@@ -800,6 +803,6 @@ mod tests {
             Vec::from_iter(first),
             ["BEGIN", "DO", "CREATE", "CREATE", "CREATE", "INSERT", "DO"]
         );
-        assert!(text.contains(&format!("ARRAY[{}]", constant(Some(&table.source())))));
+        assert!(text.contains(&format!("ARRAY[{}]", constant(Some(&table.relation.name)))));
     }
 }
