@@ -147,7 +147,7 @@ fn write_keys(dir: &Path, backup: &Backup) -> anyhow::Result<PasswordKey> {
 }
 
 /// Gives all endpoints new ports if some program has one of theirs, which may be the original.
-fn choose_ports(catalog: &mut Catalog, always: bool) -> anyhow::Result<()> {
+pub fn choose_ports(catalog: &mut Catalog, always: bool) -> anyhow::Result<()> {
     let branches = catalog.live_branches_of(DEFAULT_PROJECT);
     let endpoints = branches.flat_map(|branch| {
         let with_port = branch.endpoints().filter(|kind| branch.port_of(*kind) != 0);

@@ -23,8 +23,10 @@ use indicatif::ProgressBar;
 use jiff::Timestamp;
 use node::directory::cluster::Cluster;
 use node::directory::settings;
-use node::processes::Processes;
+use node::processes::{Process, Processes};
+use wire::http::ApiError;
 
+use crate::cli::backup_restore::choose_ports;
 use crate::cli::{Session, block_on, warn};
 
 /// A copy that has just been put on hold.
@@ -44,7 +46,8 @@ pub fn hold(cluster: &Cluster) -> anyhow::Result<Option<Held>> {
     };
     // Otherwise the hold would be written to the original's catalog.
     settings::check_not_shared(&cluster.dir, &cluster.settings)?;
-    if Processes::new(&original).is_running(CONTROL_PLANE) {
+    let needs_ports = Processes::new(&original).is_running(CONTROL_PLANE);
+    if needs_ports {
         cluster.take_new_ports()?;
         warn("this copy has got other ports, since its original is running");
     }
@@ -75,7 +78,11 @@ pub fn hold(cluster: &Cluster) -> anyhow::Result<Option<Held>> {
                     .all(|own| own.import.is_none() || own.deleted_at.is_some())
                 && catalog.projects_on_hold().all(|name| catalog.check_project(name).is_err());
             catalog.put_on_hold(rand::random(), Timestamp::now())?;
-            Ok(may_be_independent)
+            if needs_ports {
+                choose_ports(catalog, true)
+                    .map_err(|why| ApiError::internal(format!("{why:#}")))?;
+            }
+            Ok::<_, ApiError>(may_be_independent)
         };
         Ok(Some(Held { may_be_independent: store.update(hold).await?, notice }))
     })
@@ -84,9 +91,12 @@ pub fn hold(cluster: &Cluster) -> anyhow::Result<Option<Held>> {
 /// Fails if the `original` has run since the copy was made. The store that the two share then has
 /// newer data than the copy's safekeepers.
 pub fn check_original_has_rested(copy: &Cluster, original: &Path) -> anyhow::Result<()> {
-    let last_start = |dir: &Path| Some(Processes::new(dir).find(CONTROL_PLANE)?.record.started_at);
+    let last_run = |dir: &Path| {
+        let Process { record, running, .. } = Processes::new(dir).find(CONTROL_PLANE)?;
+        Some((record.started_at, record.exit_code, running))
+    };
     ensure!(
-        last_start(&copy.dir).zip(last_start(original)).is_none_or(|(own, other)| own == other),
+        last_run(&copy.dir).zip(last_run(original)).is_none_or(|(own, other)| own == other),
         "the cluster in {} has run since this copy of it was made, so its store no longer has the \
          state of the copy. Stop it and copy it again, or go back with 'varve branch create --at' \
          there",

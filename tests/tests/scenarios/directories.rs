@@ -95,6 +95,7 @@ fn a_copy_leaves_the_backups_and_the_slot_of_its_original_alone() {
     let original = std::mem::replace(&mut cluster.dir, copy);
     cluster.varve(&["up"]);
     assert_eq!(cluster.sql("main", WORKERS), "0", "it runs beside its original");
+    assert!(!cluster.problems().contains("another program has its port"));
     assert!(cluster.refused(&["backup", "now"]).1.contains("varve backup resume"));
     cluster.varve(&["project", "delete", "prod", "--now"]);
     cluster.varve(&["down"]);
