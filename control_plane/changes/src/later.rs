@@ -12,8 +12,9 @@ use crate::diff::Across;
 use crate::log::{Log, damaged};
 use crate::output::Output;
 use crate::pure::lineage::{self, Lineage, Place};
+use crate::pure::part::key_of;
 use crate::pure::relations::Table;
-use crate::pure::script::{Fate, Fates, key_of};
+use crate::pure::script::{Fate, Fates};
 use crate::view::{Reader, View, failed};
 
 /// The most places of rows that are followed. They take about 500 MB.

@@ -36,6 +36,6 @@ pub use job::{Job, run};
 pub use log::is_commit;
 pub use pure::event::{Answer, CommitInfo, Counts, Event, Found, TableWrites};
 pub use pure::history::{CommitName, History};
+pub use pure::part::Merge;
 pub use pure::print::{Format, Printer, shown, shown_name};
-pub use pure::script::Merge;
 pub use undo::Undo;

@@ -23,10 +23,11 @@ use crate::output::Output;
 use crate::pure::event::{Counts, Event, TableWrites};
 use crate::pure::history::CommitName;
 use crate::pure::pairs::Pair;
+use crate::pure::part::Merge;
 use crate::pure::relations::{Meaning, Table};
 use crate::pure::rows::{self, Change};
 use crate::pure::scanner::Step;
-use crate::pure::script::{Keys, Merge, RESULT, Script, Sequence, Target};
+use crate::pure::script::{Keys, RESULT, Script, Sequence, Target};
 use crate::view::{failed, log_in};
 
 /// SQLSTATE of a lock that was not granted in time.

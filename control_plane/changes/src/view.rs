@@ -10,7 +10,7 @@ use wire::http::{ApiError, ErrorCode};
 
 use crate::cluster::{Cluster, Login, Moment};
 use crate::pure::relations::{Details, RELATIONS, Relation, Relations, Table};
-use crate::pure::script::SETTINGS;
+use crate::pure::sql::SETTINGS;
 
 /// Nothing that was set for a role or a database may end a session, or change whose it is. It ends
 /// soon after its client has left.

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use types::sql::identifier;
 
 use super::event::{Event, TableInfo, Values};
-use super::script::{SETTINGS, comment, constant, settings_in_sql};
+use super::sql::{SETTINGS, comment, constant, settings_in_sql};
 
 /// The widths of a table's columns follow from so many of its first rows.
 const MEASURED_ROWS: usize = 200;
