@@ -48,8 +48,14 @@ pub fn hold(cluster: &Cluster) -> anyhow::Result<Option<Held>> {
     settings::check_not_shared(&cluster.dir, &cluster.settings)?;
     let needs_ports = Processes::new(&original).is_running(CONTROL_PLANE);
     if needs_ports {
+        ensure!(
+            cluster.settings.address.is_none(),
+            "this copy has the address of the cluster in {}, which is running. To try something \
+             beside that, restore a backup instead",
+            original.display()
+        );
         cluster.take_new_ports()?;
-        warn("this copy has got other ports, since its original is running");
+        warn("this copy has got other ports, and only on loopback, since its original is running");
     }
 
     let notice = format!(

@@ -90,10 +90,11 @@ fn a_copy_leaves_the_backups_and_the_slot_of_its_original_alone() {
     cluster.varve(&["backup", "set", &backups, "--every", "1h"]);
     source.await_answer(SLOTS, "1");
 
+    cluster.varve(&["up", "--listen", "127.0.0.1:7500"]);
     let copy = copy_of(&cluster);
-    cluster.varve(&["up"]);
+    assert!(cluster.varve(&["up"]).contains(":7500"));
     let original = std::mem::replace(&mut cluster.dir, copy);
-    cluster.varve(&["up"]);
+    assert!(!cluster.varve(&["up"]).contains(":7500"));
     assert_eq!(cluster.sql("main", WORKERS), "0", "it runs beside its original");
     assert!(!cluster.problems().contains("another program has its port"));
     assert!(cluster.refused(&["backup", "now"]).1.contains("varve backup resume"));
@@ -131,6 +132,10 @@ fn a_copy_does_not_start_on_the_store_of_its_original() {
     cluster.varve(&["up"]);
     assert_eq!(cluster.sql("main", "TABLE t"), "1");
     let original = std::mem::replace(&mut cluster.dir, late);
+    assert!(cluster.refused(&["store", "move", &own]).1.contains("has run since"));
+    // As if the copy had been made from the running cluster.
+    let record = "run/control-plane.json";
+    std::fs::copy(original.join(record), cluster.dir.join(record)).expect("a record");
     assert!(cluster.refused(&["store", "move", &own]).1.contains("has run since"));
     cluster.dir = original;
 }

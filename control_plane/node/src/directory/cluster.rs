@@ -253,11 +253,12 @@ impl Cluster {
         sync_dir(&self.dir)
     }
 
-    /// Gives the roles of this stopped cluster other ports on loopback. Safe to repeat.
+    /// Gives the roles of this stopped cluster other ports on loopback, and drops the addresses
+    /// that its owner has chosen. Safe to repeat.
     pub fn take_new_ports(&self) -> anyhow::Result<()> {
         let Settings { api, pageserver, .. } = &self.settings;
         let file = self.dir.join(SETTINGS_FILE);
-        let mut text = Toml::read(&file)?.text;
+        let mut text = without_keys(&Toml::read(&file)?.text, &["listen", "monitoring_address"]);
         let addresses = [api, &pageserver.listen_pg, &pageserver.listen_http];
         for (old, port) in addresses.into_iter().zip(free_ports(addresses.len())?) {
             let host = old.rsplit_once(':').map_or("127.0.0.1", |(host, _)| host);
@@ -278,26 +279,17 @@ impl Cluster {
     /// since any host may change it from now on.
     pub fn set_address(&self, address: &str) -> anyhow::Result<()> {
         let file = self.dir.join(SETTINGS_FILE);
-        let text = Toml::read(&file)?.text;
-        let stays = |line: &&str| {
-            ![Some("address"), Some(HISTORY_KEY)].contains(&line.split('=').next().map(str::trim))
-        };
-        let others: Vec<&str> = text.lines().filter(stays).collect();
-        write_private(
-            &file,
-            &format!("address = {}\n{}\n", toml::Value::from(address), others.join("\n")),
-        )
+        let others = without_keys(&Toml::read(&file)?.text, &["address", HISTORY_KEY]);
+        write_private(&file, &format!("address = {}\n{others}", toml::Value::from(address)))
     }
 
     /// Puts into `cluster.toml` where the proxy takes clients from other machines, or that it takes
     /// none.
     pub fn set_listen(&self, address: Option<String>) -> anyhow::Result<()> {
         let file = self.dir.join(SETTINGS_FILE);
-        let text = Toml::read(&file)?.text;
-        let stays = |line: &&str| line.split('=').next().map(str::trim) != Some("listen");
-        let own = address.map(|address| format!("listen = {}", toml::Value::from(address)));
-        let lines = Vec::from_iter(own.as_deref().into_iter().chain(text.lines().filter(stays)));
-        write_private(&file, &(lines.join("\n") + "\n"))?;
+        let others = without_keys(&Toml::read(&file)?.text, &["listen"]);
+        let own = address.map(|address| format!("listen = {}\n", toml::Value::from(address)));
+        write_private(&file, &(own.unwrap_or_default() + &others))?;
         sync_dir(&self.dir)
     }
 
@@ -581,6 +573,12 @@ fn hide_from_git(dir: &Path) -> anyhow::Result<()> {
     Ok(std::fs::set_permissions(dir.join(name), std::fs::Permissions::from_mode(0o644))?)
 }
 
+/// `text` (TOML) without the lines that set these `keys`.
+fn without_keys(text: &str, keys: &[&str]) -> String {
+    let stays = |line: &&str| !line.split_once('=').is_some_and(|own| keys.contains(&own.0.trim()));
+    text.lines().filter(stays).flat_map(|line| [line, "\n"]).collect()
+}
+
 /// `text` (TOML) with another value for the top-level key `name`, and everything else, comments
 /// too, as it was.
 fn with_setting(text: &str, name: &str, value: &str) -> Option<String> {
@@ -610,10 +608,8 @@ pub fn history_in(configuration: &toml::Table) -> u64 {
 fn with_history(text: &str, seconds: u64) -> String {
     const SECTION: &str = "[configuration.pageserver]";
     let new_line = format!("{HISTORY_KEY} = {seconds}");
-    let mut lines: Vec<&str> = text
-        .lines()
-        .filter(|line| line.split('=').next().map(str::trim) != Some(HISTORY_KEY))
-        .collect();
+    let others = without_keys(text, &[HISTORY_KEY]);
+    let mut lines: Vec<&str> = others.lines().collect();
 
     match lines.iter().position(|line| line.trim_start().starts_with(SECTION)) {
         Some(header) => lines.insert(header + 1, &new_line),
