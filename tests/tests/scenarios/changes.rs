@@ -470,12 +470,18 @@ fn a_merge_writes_into_no_row_that_takes_a_key_at_the_last_moment() {
 #[test]
 fn an_undo_lets_a_writer_pass_that_takes_its_tables_in_another_order() {
     let cluster = Cluster::start(&[]);
-    cluster
-        .sql("main", "CREATE TABLE a (id int PRIMARY KEY); CREATE TABLE b (LIKE a INCLUDING ALL)");
-    let both = commit(&cluster, "INSERT INTO a VALUES (1); INSERT INTO b VALUES (1)");
-    let writer = ["INSERT INTO b VALUES (2)", "INSERT INTO a VALUES (2)"];
-    beside_writer(&cluster, writer, || _ = undo(&cluster, &both));
-    assert_eq!([rows(&cluster, "a"), rows(&cluster, "b")], ["(2)", "(2)"]);
+    cluster.sql(
+        "main",
+        "CREATE TABLE a (id int PRIMARY KEY);
+         CREATE TABLE b (LIKE a INCLUDING ALL) PARTITION BY LIST (id);
+         CREATE TABLE rest PARTITION OF b DEFAULT",
+    );
+    for (first, id) in [("b", 2), ("rest", 3)] {
+        let both = commit(&cluster, "INSERT INTO a VALUES (1); INSERT INTO b VALUES (1)");
+        let writer = [first, "a"].map(|table| format!("INSERT INTO {table} VALUES ({id})"));
+        beside_writer(&cluster, [&writer[0], &writer[1]], || _ = undo(&cluster, &both));
+    }
+    assert_eq!([rows(&cluster, "a"), rows(&cluster, "b")], ["(2) (3)", "(2) (3)"]);
 }
 
 /// Hazards H-R4 and H-R5.
