@@ -22,7 +22,8 @@ use control::backups::hold::{Resume, Resumed};
 use indicatif::ProgressBar;
 use jiff::Timestamp;
 use node::directory::cluster::Cluster;
-use node::directory::settings;
+use node::directory::networks::ListenAddress;
+use node::directory::settings::{self, Settings};
 use node::processes::{Process, Processes};
 use wire::http::ApiError;
 
@@ -38,25 +39,58 @@ pub struct Held {
     notice: String,
 }
 
-/// Puts the stopped `cluster` on hold if it is such a copy, and gives it other ports if its
-/// original is running. Call this before [`Cluster::adopt_edits`].
-pub fn hold(cluster: &Cluster) -> anyhow::Result<Option<Held>> {
+/// The command that is the first to use a copy.
+pub enum Occasion {
+    /// `varve up`, with the address that `--listen` names.
+    Start(Option<ListenAddress>),
+    /// `varve store move`, which is for a copy that is to live beside its original.
+    MoveOfStore,
+}
+
+/// Gives the roles of a copy other ports, unless it may be meant to replace its `original`. Returns
+/// whether it has done so.
+fn separate_ports(copy: &Cluster, original: &Path, occasion: &Occasion) -> anyhow::Result<bool> {
+    let Settings { address, listen, .. } = &copy.settings;
+    let is_running = Processes::new(original).is_running(CONTROL_PLANE);
+    let original = original.display();
+    if !is_running && (address.is_some() || matches!(occasion, Occasion::Start(_))) {
+        warn(format_args!(
+            "this copy has the ports of the cluster in {original}, and so gets that one's clients. \
+             Only one of the two can run at a time"
+        ));
+        return Ok(false);
+    }
+
+    ensure!(
+        address.is_none(),
+        "this copy has the address of the cluster in {original}, which is running. To try \
+         something beside that, restore a backup instead"
+    );
+    if let (Occasion::Start(Some(wanted)), Some(taken)) = (occasion, listen) {
+        ensure!(
+            wanted.port != taken.port,
+            "this is a copy of the cluster in {original}, which is running and has the port {}: \
+             give --listen another one, or leave it out",
+            taken.port
+        );
+    }
+    copy.take_new_ports()?;
+    warn("this copy has got other ports than its original, and only on loopback");
+    Ok(true)
+}
+
+/// Puts the stopped `cluster` on hold if it is such a copy. Call this before
+/// [`Cluster::adopt_edits`].
+pub fn hold(cluster: &Cluster, occasion: &Occasion) -> anyhow::Result<Option<Held>> {
     let Some(original) = settings::original_of(&cluster.dir, &cluster.settings) else {
         return Ok(None);
     };
+    if settings::original_with_same_store(&cluster.dir, &cluster.settings).is_some() {
+        check_original_has_rested(cluster, &original)?;
+    }
     // Otherwise the hold would be written to the original's catalog.
     settings::check_not_shared(&cluster.dir, &cluster.settings)?;
-    let needs_ports = Processes::new(&original).is_running(CONTROL_PLANE);
-    if needs_ports {
-        ensure!(
-            cluster.settings.address.is_none(),
-            "this copy has the address of the cluster in {}, which is running. To try something \
-             beside that, restore a backup instead",
-            original.display()
-        );
-        cluster.take_new_ports()?;
-        warn("this copy has got other ports, and only on loopback, since its original is running");
-    }
+    let needs_ports = separate_ports(cluster, &original, occasion)?;
 
     let notice = format!(
         "this is a copy of the cluster in {}, so its backups, refreshes, following, expiry, \
@@ -104,8 +138,9 @@ pub fn check_original_has_rested(copy: &Cluster, original: &Path) -> anyhow::Res
     ensure!(
         last_run(&copy.dir).zip(last_run(original)).is_none_or(|(own, other)| own == other),
         "the cluster in {} has run since this copy of it was made, so its store no longer has the \
-         state of the copy. Stop it and copy it again, or go back with 'varve branch create --at' \
-         there",
+         state of the copy. If you have a copy of the store from that time, name it as \
+         object_store in the copy's cluster.toml. Otherwise go back with 'varve branch create \
+         --at' in the original",
         original.display()
     );
     Ok(())

@@ -277,6 +277,7 @@ impl Session {
 
         let deadline = std::time::Instant::now() + RETURN_TIMEOUT;
         while !processes.is_running(CONTROL_PLANE) || !session.has_answer() {
+            check_not_renamed(&processes)?;
             let is_late = std::time::Instant::now() > deadline;
             if is_late && processes.is_running(CONTROL_PLANE) {
                 // The call that follows says what is wrong.
@@ -380,6 +381,18 @@ fn word(state: impl Serialize) -> String {
 /// The inverse of [`word`], for the value of an option.
 fn from_word<T: serde::de::DeserializeOwned>(text: &str) -> Result<T, String> {
     serde_json::from_value(text.trim().into()).map_err(|error| error.to_string())
+}
+
+/// Fails if the cluster's directory was renamed while it ran. Its processes know only the old name.
+fn check_not_renamed(processes: &Processes) -> anyhow::Result<()> {
+    let Some(own) = processes.find(CONTROL_PLANE).filter(|own| own.running) else { return Ok(()) };
+    anyhow::ensure!(
+        Cluster::exists(&own.record.local_dir),
+        "this cluster was started in {}, and its directory has been renamed since. Run 'varve \
+         down' and 'varve up' here, and then delete what it has left under the old name",
+        own.record.local_dir.display()
+    );
+    Ok(())
 }
 
 /// Prints a value as JSON.

@@ -27,6 +27,7 @@ use node::directory::settings;
 use node::processes::{CLUSTER, Processes};
 use serde_json::json;
 
+use crate::cli::copied_cluster::Occasion;
 use crate::cli::store_check::Check;
 use crate::cli::up::Up;
 use crate::cli::{Options, block_on, copied_cluster, down, print, print_json, warn};
@@ -80,9 +81,12 @@ impl Store {
         );
 
         let original = settings::original_with_same_store(&cluster.dir, &cluster.settings);
-        if let Some(original) = &original {
-            copied_cluster::check_original_has_rested(&cluster, original)?;
-        }
+        let check_original = || {
+            original
+                .iter()
+                .try_for_each(|dir| copied_cluster::check_original_has_rested(&cluster, dir))
+        };
+        check_original()?;
         let mut bytes = block_on(copy(&cluster, &new, false))?;
         let processes = Processes::new(&cluster.dir);
         if processes.is_running(CONTROL_PLANE) {
@@ -97,8 +101,10 @@ impl Store {
                 processes.is_stopped(CLUSTER),
                 "another command has started the cluster meanwhile"
             );
+            check_original()?;
             cluster.change_setting("object_store", &new)?;
-            if let Some(held) = copied_cluster::hold(&Cluster::open_as_edited(&cluster.dir)?)? {
+            let moved = Cluster::open_as_edited(&cluster.dir)?;
+            if let Some(held) = copied_cluster::hold(&moved, &Occasion::MoveOfStore)? {
                 held.keep();
             }
             Cluster::adopt_edits(&cluster.dir).map(drop)

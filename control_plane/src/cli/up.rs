@@ -32,12 +32,12 @@ use wire::problems::ProblemCode;
 
 use crate::cli::backup_source::{self, Secrets};
 use crate::cli::connection_string::with_right_password;
-use crate::cli::copied_cluster::Held;
+use crate::cli::copied_cluster::{Held, Occasion};
 use crate::cli::down::Down;
 use crate::cli::restore::{self, Origin, RestoredBranch};
 use crate::cli::{
-    Options, Session, as_typed, backup_restore, confirm, copied_cluster, doctor, duration, print,
-    print_json, project_path, waiting, warn,
+    Options, Session, as_typed, backup_restore, check_not_renamed, confirm, copied_cluster, doctor,
+    duration, print, print_json, project_path, waiting, warn,
 };
 
 /// Endpoints that start at the same time.
@@ -250,6 +250,7 @@ impl Up {
 
     /// Starts the cluster, and prints only warnings.
     pub fn start(&self, options: &Options) -> anyhow::Result<Ready> {
+        check_not_renamed(&Processes::new(&options.dir))?;
         let is_new = !Cluster::exists(&options.dir);
         let (cluster, held) = self.open_or_create(options)?;
         let cluster = self.apply_listen(cluster)?;
@@ -420,7 +421,9 @@ impl Up {
         }
         confirm::ask(options, || self.loss_of_history(&cluster))?;
         warn_of_other_owner(&cluster);
-        let held = copied_cluster::hold(&cluster)?;
+        let listen = self.listen.as_ref().filter(|given| *given != NOWHERE);
+        let occasion = Occasion::Start(listen.and_then(|given| given.parse().ok()));
+        let held = copied_cluster::hold(&cluster, &occasion)?;
         self.change_settings(&cluster)?;
         Ok((Cluster::adopt_edits(dir)?, held))
     }

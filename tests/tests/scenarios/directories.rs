@@ -83,6 +83,23 @@ fn a_copied_or_renamed_directory_uses_its_own_objects_and_git_takes_none() {
 }
 
 #[test]
+fn a_directory_that_is_renamed_while_its_cluster_runs_needs_only_a_restart() {
+    let mut cluster = Cluster::start(&[]);
+    // Each process misses its files.
+    cluster.expect_errors(&[""]);
+    cluster.sql("main", "CREATE TABLE t AS SELECT 1");
+    let renamed = cluster.dir.with_file_name("renamed");
+    std::fs::rename(&cluster.dir, &renamed).expect("a new name");
+    cluster.dir = renamed;
+    for command in ["up", "status"] {
+        harness::eventually(command, || cluster.refused(&[command]).1.contains("has been renamed"));
+    }
+    cluster.varve(&["down"]);
+    cluster.varve(&["up"]);
+    assert_eq!(cluster.sql("main", "TABLE t"), "1");
+}
+
+#[test]
 fn a_copy_leaves_the_backups_and_the_slot_of_its_original_alone() {
     let source = Source::new("max_slot_wal_keep_size = 1GB");
     let mut cluster = source.follow();
@@ -94,6 +111,7 @@ fn a_copy_leaves_the_backups_and_the_slot_of_its_original_alone() {
     let copy = copy_of(&cluster);
     assert!(cluster.varve(&["up"]).contains(":7500"));
     let original = std::mem::replace(&mut cluster.dir, copy);
+    assert!(cluster.refused(&["up", "--listen", "127.0.0.1:7500"]).1.contains("has the port"));
     assert!(!cluster.varve(&["up"]).contains(":7500"));
     assert_eq!(cluster.sql("main", WORKERS), "0", "it runs beside its original");
     assert!(!cluster.problems().contains("another program has its port"));
@@ -115,6 +133,7 @@ fn a_copy_does_not_start_on_the_store_of_its_original() {
     cluster.varve(&["backup", "set", &backups, "--every", "1h"]);
     assert!(cluster.refused(&["store", "move", &backups]).1.contains("lost together"));
 
+    let url = cluster.url("main");
     let copy = copy_of(&cluster);
     let original = std::mem::replace(&mut cluster.dir, copy);
     let (_, refusal) = cluster.refused(&["up"]);
@@ -123,6 +142,7 @@ fn a_copy_does_not_start_on_the_store_of_its_original() {
     let said = String::from_utf8(cluster.output(&["store", "move", &own]).stderr).expect("text");
     assert!(said.contains("uses it") && !said.contains("can be deleted"), "{said}");
     cluster.varve(&["up"]);
+    assert_ne!(cluster.url("main"), url);
     cluster.sql("main", "UPDATE t SET \"?column?\" = 2");
     assert!(cluster.refused(&["backup", "now"]).1.contains("varve backup resume"));
     cluster.varve(&["down"]);
@@ -132,6 +152,7 @@ fn a_copy_does_not_start_on_the_store_of_its_original() {
     cluster.varve(&["up"]);
     assert_eq!(cluster.sql("main", "TABLE t"), "1");
     let original = std::mem::replace(&mut cluster.dir, late);
+    assert!(cluster.refused(&["up"]).1.contains("has run since"));
     assert!(cluster.refused(&["store", "move", &own]).1.contains("has run since"));
     // As if the copy had been made from the running cluster.
     let record = "run/control-plane.json";

@@ -142,12 +142,12 @@ async fn check_subscriptions(state: &SharedState, only: Option<&str>) -> Result<
         return Ok(());
     }
     let message = format!(
-        "these subscriptions use the slots of their originals: {}. They would take changes away \
-         from those, and miss what those have received since this copy was made. Run ALTER \
-         SUBSCRIPTION … DISABLE and ALTER SUBSCRIPTION … SET (slot_name = NONE) for them, and \
-         later copy their tables anew. One that is still named then has not finished its first \
-         copy: drop it now, while the hold keeps it from its publisher. If the original is gone \
-         and nothing was published in that time, add --force to 'varve backup resume'",
+        "these subscriptions still have slots of their originals: {}. They would take changes away \
+         from those, and miss what those have received since this copy was made. Drop those that \
+         have not finished their first copy, while the hold keeps them from their publishers. For \
+         the others, run ALTER SUBSCRIPTION … DISABLE and ALTER SUBSCRIPTION … SET (slot_name = \
+         NONE), and later copy their tables anew. If the original is gone and nothing was \
+         published in that time, add --force to 'varve backup resume'",
         found.join(", ")
     );
     Err(ApiError::conflict(ErrorCode::Conflict, message))

@@ -261,9 +261,8 @@ impl Cluster {
         let mut text = without_keys(&Toml::read(&file)?.text, &["listen", "monitoring_address"]);
         let addresses = [api, &pageserver.listen_pg, &pageserver.listen_http];
         for (old, port) in addresses.into_iter().zip(free_ports(addresses.len())?) {
-            let host = old.rsplit_once(':').map_or("127.0.0.1", |(host, _)| host);
             for quote in ['"', '\''] {
-                text = text.replace(&format!("{old}{quote}"), &format!("{host}:{port}{quote}"));
+                text = text.replace(&format!("{old}{quote}"), &format!("127.0.0.1:{port}{quote}"));
             }
         }
         write_private(&file, &text)?;
@@ -575,7 +574,8 @@ fn hide_from_git(dir: &Path) -> anyhow::Result<()> {
 
 /// `text` (TOML) without the lines that set these `keys`.
 fn without_keys(text: &str, keys: &[&str]) -> String {
-    let stays = |line: &&str| !line.split_once('=').is_some_and(|own| keys.contains(&own.0.trim()));
+    let is_named = |key: &str| keys.contains(&key.trim().trim_matches(['"', '\'']));
+    let stays = |line: &&str| !line.split_once('=').is_some_and(|(key, _)| is_named(key));
     text.lines().filter(stays).flat_map(|line| [line, "\n"]).collect()
 }
 
