@@ -50,6 +50,17 @@ pub fn free_ports(count: usize) -> io::Result<Vec<u16>> {
     Err(io::Error::new(io::ErrorKind::AddrInUse, "no free ports on loopback"))
 }
 
+/// Keeps [`free_ports`] from giving out a `port` that was chosen in another way. Returns `false` if
+/// it has done so lately.
+pub fn claim(port: u16) -> bool {
+    let mut recent = RECENT.lock();
+    let is_new = !recent.contains(&port);
+    if is_new && port >= PORT_MIN {
+        recent.push_back(port);
+    }
+    is_new
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -59,6 +70,14 @@ mod tests {
         for port in free_ports(20).unwrap() {
             TcpListener::bind(("127.0.0.1", port)).unwrap();
         }
+    }
+
+    #[test]
+    fn a_port_is_either_claimed_or_given_out() {
+        assert!(!claim(free_ports(1).unwrap()[0]));
+        let claimed = Vec::from_iter((20_000..20_200).filter(|port| claim(*port)));
+        assert!(claimed.len() > 100 && !claim(claimed[0]));
+        assert!(free_ports(200).unwrap().iter().all(|port| !claimed.contains(port)));
     }
 
     #[test]

@@ -270,8 +270,10 @@ async fn place(
     let give_port = |catalog: &mut Catalog| {
         let host = if state.profile().listens_directly { "127.0.0.1" } else { &state.node.listen };
         let is_taken = |error: std::io::Error| error.kind() == std::io::ErrorKind::AddrInUse;
-        let port =
-            catalog.take_port(|port| !TcpListener::bind((host, port)).is_err_and(is_taken))?;
+        // An endpoint that is starting may have been given a port on which it does not listen yet.
+        let port = catalog.take_port(|port| {
+            !TcpListener::bind((host, port)).is_err_and(is_taken) && wire::port::claim(port)
+        })?;
         catalog.branches.change(seen.timeline_id, |branch| branch.set_port_of(kind, port));
         Ok::<u16, ApiError>(port)
     };
