@@ -68,9 +68,9 @@ fn separate_ports(copy: &Cluster, original: &Path, occasion: &Occasion) -> anyho
     );
     if let (Occasion::Start(Some(wanted)), Some(taken)) = (occasion, listen) {
         ensure!(
-            wanted.port != taken.port,
-            "this is a copy of the cluster in {original}, which is running and has the port {}: \
-             give --listen another one, or leave it out",
+            wanted.port.abs_diff(taken.port) > 1,
+            "this is a copy of the cluster in {original}, which is running and has the port {} and \
+             the next: give --listen one that is further away, or leave it out",
             taken.port
         );
     }

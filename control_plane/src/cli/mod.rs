@@ -386,10 +386,15 @@ fn from_word<T: serde::de::DeserializeOwned>(text: &str) -> Result<T, String> {
 /// Fails if the cluster's directory was renamed while it ran. Its processes know only the old name.
 fn check_not_renamed(processes: &Processes) -> anyhow::Result<()> {
     let Some(own) = processes.find(CONTROL_PLANE).filter(|own| own.running) else { return Ok(()) };
+    // A container has the directory under another name, and its processes under other numbers.
+    let pid = own.record.pid.to_string();
+    let mounts = |process: &str| std::fs::read_link(format!("/proc/{process}/ns/mnt")).ok();
+    let name = std::fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
+    let has_same_view = name.starts_with("varve") && mounts(&pid) == mounts("self");
     anyhow::ensure!(
-        Cluster::exists(&own.record.local_dir),
-        "this cluster was started in {}, and its directory has been renamed since. Run 'varve \
-         down' and 'varve up' here, and then delete what it has left under the old name",
+        !has_same_view || Cluster::exists(&own.record.local_dir),
+        "this cluster was started in {}, and its directory has been renamed since: run 'varve \
+         down' and 'varve up' here",
         own.record.local_dir.display()
     );
     Ok(())
