@@ -8,6 +8,7 @@
 //! - Where a page comes from that Postgres reads: `files/fuse/mod.rs`.
 
 // From the bottom up: a module uses only those in its own paragraph and above it.
+pub mod capabilities;
 mod config;
 
 mod endpoint;

@@ -63,6 +63,9 @@ struct Check<'a> {
 pub fn run(options: &Options) -> anyhow::Result<ExitCode> {
     let mut outcomes = Vec::new();
     let mut report = |what: &str, outcome: Outcome| outcomes.push((what.to_owned(), outcome));
+    if let Err(error) = compute_ctl::capabilities::check_root() {
+        report("rights", Outcome::Trouble(error.to_string()));
+    }
     match Cluster::open(&options.dir) {
         // A directory that was named and has no cluster is more likely a mistake.
         Err(_) if options.dir == Path::new(DEFAULT_DIR) && !options.dir.exists() => {
@@ -126,7 +129,8 @@ fn check_pooler() -> Outcome {
     match node::directory::pgbouncer::find() {
         Ok((program, version)) => Outcome::Ok(format!("{version} in {}", program.display())),
         Err(reason) => Outcome::Note(format!(
-            "{reason}, so -pooler names give plain connections: install another version"
+            "{reason}, so -pooler names give plain connections: install a PgBouncer that fits, or \
+             name one in VARVE_PGBOUNCER"
         )),
     }
 }
@@ -150,7 +154,6 @@ fn check_machine(options: &Options, cluster: &Cluster, report: &mut impl FnMut(&
         report("installed", Outcome::Ok(describe_installed(cluster)));
         report("FUSE", check_fuse(cluster));
         check_abilities(options, cluster, report);
-        report("pooler", check_pooler());
     }
 
     if let Ok(Some(roster)) = roster_store::read_copy(&cluster.dir) {
@@ -311,6 +314,11 @@ fn check_abilities(options: &Options, cluster: &Cluster, report: &mut impl FnMut
             report(check, Outcome::Ok(format!("{place} gives {to} {given}")));
         }
     }
+
+    let pooling = all.into_iter().find(|own| own.feature == abilities::POOLING);
+    let lack = pooling.and_then(|own| own.lack);
+    let note = |lack| Outcome::Note(format!("{place} cannot give endpoints {lack}"));
+    report("pooler", lack.map_or_else(check_pooler, note));
 }
 
 /// What the cluster lacks if it cannot use FUSE, and what to do about that.

@@ -250,6 +250,7 @@ impl Up {
 
     /// Starts the cluster, and prints only warnings.
     pub fn start(&self, options: &Options) -> anyhow::Result<Ready> {
+        compute_ctl::capabilities::check_root()?;
         check_not_renamed(&Processes::new(&options.dir))?;
         let is_new = !Cluster::exists(&options.dir);
         let (cluster, held) = self.open_or_create(options)?;

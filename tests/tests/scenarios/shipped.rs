@@ -61,6 +61,18 @@ fn with_dockers_capabilities_postgres_is_isolated_and_watched() {
     }
 }
 
+#[test]
+fn root_without_capabilities_is_told_which_it_needs() {
+    let dir = tempfile::tempdir().expect("a directory");
+    for command in ["up", "doctor"] {
+        let mut varve = std::process::Command::new("setpriv");
+        varve.args(["--bounding-set", "-chown,-setuid"]).arg(harness::varve_binary());
+        let output = varve.arg(command).current_dir(&dir).output().expect("setpriv runs");
+        let said = String::from_utf8([output.stdout, output.stderr].concat()).expect("text");
+        assert!(!output.status.success() && said.contains("for that: CHOWN, SETUID."), "{said}");
+    }
+}
+
 /// Hazard H-N90.
 #[test]
 fn a_project_of_the_other_architecture_starts_only_once_that_is_accepted() {

@@ -11,6 +11,8 @@ use rustix::process::{
     Resource, Rlimit, configure_io_flusher_behavior, geteuid, getrlimit, setrlimit,
 };
 
+use crate::capabilities;
+
 /// How far the kernel reads ahead of a file's reader, in KiB. The default of 128 makes cold scans
 /// five to nine times slower at 2 ms of latency, and FUSE's INIT message cannot raise it (measured;
 /// 4096 gains little over this, since `reader` reads ahead as well).
@@ -27,7 +29,11 @@ pub fn available() -> Result<(), String> {
 
     if geteuid().is_root() {
         let lack = "mounting needs the capability SYS_ADMIN, which this process lacks";
-        return if lacks_sys_admin() { Err(lack.into()) } else { Ok(()) };
+        return if capabilities::lacks(capabilities::SYS_ADMIN) {
+            Err(lack.into())
+        } else {
+            Ok(())
+        };
     }
 
     let helper = Command::new("fusermount3")
@@ -38,15 +44,6 @@ pub fn available() -> Result<(), String> {
     helper.map(|_| ()).map_err(|error| {
         format!("mounting without root needs fusermount3, which cannot be run: {error}")
     })
-}
-
-/// As root does in a container with Docker's usual capabilities.
-fn lacks_sys_admin() -> bool {
-    const CAP_SYS_ADMIN: u32 = 21;
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let effective = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
-    let effective = effective.and_then(|bits| u64::from_str_radix(bits.trim(), 16).ok());
-    effective.is_some_and(|bits| bits & (1 << CAP_SYS_ADMIN) == 0)
 }
 
 /// Mounts an empty file system below `directory` and takes it away again, to see whether the system

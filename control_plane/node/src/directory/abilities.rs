@@ -6,7 +6,7 @@
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 
-use compute_ctl::HostAbilities;
+use compute_ctl::{HostAbilities, capabilities};
 use serde::{Deserialize, Serialize};
 
 use crate::directory::cluster::Cluster;
@@ -20,7 +20,6 @@ pub const ISOLATION: &str = "isolation of superusers";
 pub const FUSE: &str = "FUSE";
 /// That of the one which PgBouncer gives.
 pub const POOLING: &str = "pooling";
-const AS_ROOT: &str = "run Varve as root, which in a container needs the capability SYS_ADMIN";
 
 /// One feature that depends on the host.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
@@ -51,8 +50,13 @@ pub fn find(cluster: &Cluster, folder: &str) -> Vec<Ability> {
         all.push(ability(FUSE, compute_ctl::fuse_available(), cure));
     }
     if pgbouncer::installed().is_some() {
-        let cure = "So -pooler names give plain connections: install another version of PgBouncer";
+        let cure = "So -pooler names give plain connections: install another version of PgBouncer \
+                    or correct VARVE_PGBOUNCER, and restart Varve";
         all.push(ability(POOLING, pgbouncer::find().map(drop), cure));
+    }
+    if rustix::process::geteuid().is_root() && capabilities::lacks(capabilities::KILL) {
+        let cure = "So endpoints do not stop when they are told to: give Varve that capability";
+        all.push(ability("signals to Postgres", Err("root lacks KILL".into()), cure));
     }
     match try_host(cluster, folder) {
         Ok(host) => all.extend(of_host(host)),
@@ -116,16 +120,21 @@ fn ability(feature: &str, outcome: Result<(), String>, cure: &str) -> Ability {
 }
 
 fn of_host(host: HostAbilities) -> Vec<Ability> {
+    let as_root = if rustix::process::geteuid().is_root() {
+        namespaces()
+    } else {
+        "run Varve as root, which in a container needs the capability SYS_ADMIN"
+    };
     let for_projects = [
-        ("its own user", host.own_uids, AS_ROOT),
+        ("its own user", host.own_uids, as_root),
         ("its own /tmp", host.private_tmp, namespaces()),
-        ("a view of only its own processes", host.private_processes, AS_ROOT),
+        ("a view of only its own processes", host.private_processes, as_root),
         ("a ban on listening at other ports", host.landlock_ports, "use Linux 6.7 or later"),
         ("its list of extensions", host.listed_extensions, namespaces()),
         (
             "limits on memory and CPU",
             host.cgroup_version.map(drop),
-            "run Varve as one of its package's services",
+            "run Varve as one of its package's services, or limit its container as a whole",
         ),
     ];
     let for_projects = for_projects.map(|(feature, outcome, cure)| Ability {

@@ -533,7 +533,8 @@ pub fn role_token_ttl_secs(scope: Scope) -> u64 {
 
 /// The URL of an object store that a user has named; a plain path is a folder.
 pub fn object_store_url(given: &str) -> anyhow::Result<String> {
-    let scheme = given.split_once(':').map(|(scheme, _)| scheme.to_ascii_lowercase());
+    let start = given.split_once(':').or_else(|| given.split_once("//"));
+    let scheme = start.map(|(scheme, _)| scheme.to_ascii_lowercase());
     if let Some(scheme) = scheme.filter(|scheme| bucket::SCHEMES.contains(&scheme.as_str()))
         && !given.contains("://")
     {
@@ -667,6 +668,14 @@ pub(crate) mod tests {
         let error =
             toml::from_str::<Settings>(&format!("port = 5\n{good}")).unwrap_err().to_string();
         assert!(error.contains("port"), "{error}");
+    }
+
+    #[test]
+    fn a_mistyped_bucket_is_not_taken_for_a_folder() {
+        for typed in ["s3:/bucket", "s3:bucket", "s3//bucket/prefix"] {
+            assert!(object_store_url(typed).is_err(), "{typed}");
+        }
+        assert_eq!(object_store_url("/s3/bucket").unwrap(), "file:///s3/bucket");
     }
 
     #[test]

@@ -361,6 +361,7 @@ fn prepare_dir(
         || node.entry.is(NodeRole::Compute)
         || node.entry.is(NodeRole::Control);
     let choose = || {
+        compute_ctl::capabilities::check_root()?;
         postgres::choose(
             config.postgres_dir.as_deref(),
             user_ids(&postgres_user)?,
