@@ -273,11 +273,11 @@ impl Session {
 
         let cluster = Cluster::open(&options.dir)?;
         let processes = Processes::new(&cluster.dir);
+        check_not_renamed(&processes)?;
         let session = Session::new(cluster)?;
 
         let deadline = std::time::Instant::now() + RETURN_TIMEOUT;
         while !processes.is_running(CONTROL_PLANE) || !session.has_answer() {
-            check_not_renamed(&processes)?;
             let is_late = std::time::Instant::now() > deadline;
             if is_late && processes.is_running(CONTROL_PLANE) {
                 // The call that follows says what is wrong.

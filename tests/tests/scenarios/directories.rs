@@ -92,7 +92,7 @@ fn a_directory_that_is_renamed_while_its_cluster_runs_needs_only_a_restart() {
     std::fs::rename(&cluster.dir, &renamed).expect("a new name");
     cluster.dir = renamed;
     for command in ["up", "status"] {
-        harness::eventually(command, || cluster.refused(&[command]).1.contains("has been renamed"));
+        assert!(cluster.refused(&[command]).1.contains("has been renamed"), "{command}");
     }
     cluster.varve(&["down"]);
     cluster.varve(&["up"]);
