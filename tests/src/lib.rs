@@ -28,11 +28,14 @@ mod web;
 
 use std::fs::File;
 use std::io::{Read as _, Seek as _};
+use std::net::TcpListener;
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
+use std::sync::LazyLock;
+use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
@@ -605,9 +608,13 @@ pub fn query(url: &str, sql: &str) -> String {
     String::from_utf8_lossy(&output.stdout).trim().to_owned()
 }
 
-/// An unused port.
+/// An unused port that this process has not given out before. It lies below all that Varve chooses,
+/// since a cluster that is copied or started later has its ports already.
 pub fn free_port() -> u16 {
-    wire::port::free_ports(1).expect("a free port")[0]
+    static NEXT: LazyLock<AtomicU16> =
+        LazyLock::new(|| AtomicU16::new(rand::random_range(1100..5000)));
+    let mut ports = std::iter::repeat_with(|| NEXT.fetch_add(1, Ordering::Relaxed)).take(400);
+    ports.find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok()).expect("a free port")
 }
 
 /// Runs a program of the Postgres installation, which must succeed. If an argument is a connection
