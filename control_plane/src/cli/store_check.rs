@@ -55,7 +55,7 @@ impl Check {
         let Access { url, credentials, .. } = secrets.access(&self.object_store)?;
         let mut made = None;
         if let Some(folder) = url.strip_prefix("file://") {
-            ensure!(Path::new(folder).is_dir(), "there is no folder {folder}");
+            ensure!(Path::new(folder).is_dir(), "{folder} is missing, or is not a folder");
             made = Some(Path::new(folder).join(bucket::TEMPORARY)).filter(|path| !path.exists());
         }
         let say = |line: String| if options.json { Ok(()) } else { print(line) };

@@ -206,6 +206,12 @@ pub async fn open_with(
     credentials: Option<&Credentials>,
 ) -> Result<Arc<dyn Bucket>, BucketError> {
     let refuse = |message: String| Err(BucketError::Refused(message.into()));
+    if url.starts_with("s3://")
+        && let Some(server) = server_of(url, credentials)
+        && !(server.is_empty() || server.contains("://"))
+    {
+        return refuse(format!("the S3 server '{server}' needs https:// or http:// before it"));
+    }
     // The futures are boxed, since looking for credentials takes many steps.
     match (url.split_once("://").unwrap_or(("file", url)), credentials) {
         #[cfg(feature = "s3")]

@@ -504,6 +504,7 @@ async fn a_mistake_in_a_variable_is_named() {
         ("AWS_REGION", "eu-central-1 # Frankfurt", "AWS_REGION has a comment"),
         ("AWS_SECRET_ACCESS_KEY", "s\u{a0}s", "AWS_SECRET_ACCESS_KEY contains"),
         ("AWS_CA_BUNDLE", "/missing", "it rejects the credentials"),
+        ("AWS_ENDPOINT_URL_S3", "127.0.0.1:1", "needs https:// or http://"),
     ] {
         let keys = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"].map(|name| (name, "k".into()));
         let more = [("AWS_ENDPOINT_URL", url.clone()), (name, value.into())];
