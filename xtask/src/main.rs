@@ -12,12 +12,12 @@ mod suite;
 mod tidy;
 mod toolchain;
 
-use std::process::ExitCode;
+use std::process::{Command, ExitCode};
 
 use anyhow::Context as _;
 use clap::{Parser, Subcommand};
 
-use crate::programs::{install, root, run};
+use crate::programs::{command, install, root, run, run_command};
 
 #[derive(Parser)]
 struct Arguments {
@@ -154,11 +154,24 @@ fn check(large: bool) -> anyhow::Result<()> {
 
 /// Builds Varve and a program of `tests/src/bin` as a release, and runs that program.
 fn run_release(program: &str, arguments: &[String]) -> anyhow::Result<()> {
+    run_command(build_release(program)?.args(arguments))
+}
+
+/// Builds both, and returns the command for that program.
+fn build_release(program: &str) -> anyhow::Result<Command> {
     run("cargo", &["build", "--release", "--locked", "--bin", "varve", "--bin", program])?;
-    let varve = format!("VARVE_BIN={}", root().join("target/release/varve").display());
-    let program = format!("target/release/{program}");
-    let arguments = arguments.iter().map(String::as_str);
-    run("env", &[&*varve, &*program].into_iter().chain(arguments).collect::<Vec<_>>())
+    let mut command = command(&format!("target/release/{program}"), &[]);
+    command.env("VARVE_BIN", root().join("target/release/varve"));
+    Ok(command)
+}
+
+fn try_chart() -> anyhow::Result<()> {
+    let programs = install("vendor/kubernetes/install", &[])?;
+    let weed = install("vendor/seaweedfs/install", &[])?;
+    let postgres = install("vendor/postgres/distribution", &[])?;
+    let mut trial = build_release("kubernetes")?;
+    trial.env("VARVE_TEST_WEED", weed).env("VARVE_TEST_DISTRIBUTION_POSTGRES", postgres);
+    run_command(trial.arg(programs))
 }
 
 fn try_neon_clients(clients: &[String]) -> anyhow::Result<()> {
@@ -192,8 +205,7 @@ fn main() -> ExitCode {
         Task::TryPackage(arguments) => package::try_out(&root(), &arguments),
         Task::TryVm(arguments) => package::try_in_machine(&root(), &arguments),
         Task::TryArm64 => package::try_arm64(&root()),
-        Task::Kubernetes => install("vendor/kubernetes/install", &[])
-            .and_then(|programs| run_release("kubernetes", &[programs])),
+        Task::Kubernetes => try_chart(),
         Task::Long { names } => suite::long(&names),
         Task::Azure => install("vendor/azurite/install", &[]).and_then(|own| suite::azure(&own)),
         Task::Frameworks => suite::build().and_then(|()| run("tests/frameworks/run", &[])),
