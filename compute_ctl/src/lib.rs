@@ -59,7 +59,7 @@ pub use postgres::abilities::{HostAbilities, host_abilities};
 pub use postgres::cgroup::memory_limit;
 pub use postgres::isolation::cut_off;
 pub use postgres::local_dir::{
-    abort_mount, clean_up_after, hold_large_files, is_stopping, unmount_below,
+    abort_mount, clean_up_after, free_space, hold_large_files, is_stopping, unmount_below,
 };
 pub use postgres::postgres_log::DIRECTORY as LOG_DIRECTORY;
 pub use postgres::program::{check_isolation, name_user};

@@ -209,6 +209,9 @@ pub fn clean_up_after(root: &Path) -> anyhow::Result<()> {
 
 /// Deletes the large files that a stopped compute has left in its directory `root`. What stays is
 /// deleted by the next start.
+///
+/// Call this only after the compute's runtime has shut down. A start that was given up may leave
+/// threads that are still mounting or writing the data directory.
 pub fn free_space(root: &Path) {
     if root.join(MARKER).exists() {
         for name in ["wal", "tmp", "data"] {

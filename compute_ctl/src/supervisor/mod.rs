@@ -53,7 +53,7 @@ use self::compute::Compute;
 use crate::endpoint::status::Board;
 use crate::files::handover;
 use crate::postgres::version::check_postgres;
-use crate::postgres::{cgroup, local_dir, program};
+use crate::postgres::{cgroup, program};
 use crate::{Config, follower};
 
 pub use outcome::{EXIT_FENCED, Fenced, exit_code};
@@ -105,10 +105,6 @@ async fn serve(config: Config, shutdown: CancellationToken) -> anyhow::Result<()
     if cgroup::is_wanted(&compute.config) {
         let local_dir = compute.config.local_dir.clone();
         let _ = spawn_blocking(move || cgroup::remove(&local_dir)).await;
-    }
-    if outcome.is_ok() {
-        let local_dir = compute.config.local_dir.clone();
-        let _ = spawn_blocking(move || local_dir::free_space(&local_dir)).await;
     }
 
     match &outcome {

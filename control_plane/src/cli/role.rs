@@ -287,9 +287,15 @@ impl RoleArguments {
         F: Future<Output = anyhow::Result<()>>,
     {
         let role = record.role;
-        let Some(cluster_dir) = &self.cluster else {
-            return run_until_signalled(role, start).outcome;
+        let local_dir = record.local_dir.clone();
+        let run = || {
+            let ended = run_until_signalled(role, start);
+            if role == Role::Compute && ended.outcome.is_ok() {
+                compute_ctl::free_space(&local_dir);
+            }
+            ended
         };
+        let Some(cluster_dir) = &self.cluster else { return run().outcome };
 
         let id = record.id.clone();
         let processes = Processes::new(cluster_dir);
@@ -306,7 +312,7 @@ impl RoleArguments {
             control_plane_process::watch(cluster_dir.clone(), id.clone());
         }
 
-        let Ended { outcome, was_signalled } = run_until_signalled(role, start);
+        let Ended { outcome, was_signalled } = run();
         if role == Role::Compute && outcome.is_ok() && !was_signalled {
             // This Postgres was stopped by hand, or through the compute's own API, so it must stay
             // stopped.
