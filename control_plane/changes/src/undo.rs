@@ -93,9 +93,9 @@ impl Sink<'_> {
         outcome.map_err(|error| match error {
             WireError::Server { code, message, detail, .. } => refusal(match &code[..] {
                 RAISED => message,
-                LOCK_TIMEOUT => "nothing was changed, since other transactions have kept these \
-                                 tables locked for 10 s: 'varve top' shows them. End them, or \
-                                 pause the writers"
+                LOCK_TIMEOUT => "nothing was changed, since other transactions keep these tables \
+                                 locked, or rows that their foreign keys refer to: 'varve top' \
+                                 shows them. End them, or pause the writers"
                     .into(),
                 DEADLOCK => "nothing was changed, since the undo and another transaction have \
                              waited for each other: repeat it"

@@ -206,7 +206,7 @@ fn an_undo_keeps_all_later_work_or_changes_nothing() {
 
     let arrival = commit(&cluster, "INSERT INTO buyers VALUES (3, false, 'c')");
     cluster.sql("main", "INSERT INTO orders VALUES (3)");
-    is_not_undone(&cluster, &arrival, "further rows");
+    is_not_undone(&cluster, &arrival, "further rows in public.audit, public.orders.");
 
     let lock = commit(&cluster, "UPDATE buyers SET locked = true");
     let again = "BEGIN; SAVEPOINT s; UPDATE buyers SET locked = true WHERE id = 1; COMMIT";
@@ -416,6 +416,16 @@ fn a_merge_follows_each_row_through_later_work() {
     let merge = commit(&cluster, "UPDATE p SET v = 0") + " --merge";
     let moving = commit(&cluster, "UPDATE p SET id = 3 WHERE id = 1");
     is_not_undone(&cluster, &merge, &format!("the newest first: {moving}"));
+
+    // The text of this key depends on search_path.
+    cluster.sql(
+        "main",
+        "CREATE TABLE h (id regclass PRIMARY KEY, v int, note text); INSERT INTO h VALUES ('p', 1)",
+    );
+    let merge = commit(&cluster, "UPDATE h SET v = 0") + " --merge";
+    cluster.sql("main", "UPDATE h SET note = 'later'");
+    undo(&cluster, &merge);
+    assert_eq!(rows(&cluster, "h"), "(p,1,later)");
 }
 
 /// Hazard H-R3.
@@ -482,6 +492,35 @@ fn an_undo_lets_a_writer_pass_that_takes_its_tables_in_another_order() {
         beside_writer(&cluster, [&writer[0], &writer[1]], || _ = undo(&cluster, &both));
     }
     assert_eq!([rows(&cluster, "a"), rows(&cluster, "b")], ["(2) (3)", "(2) (3)"]);
+
+    // The undo's foreign key needs a row that the writer has locked. The writer asks for the table
+    // only after the undo has looked for a deadlock.
+    cluster.sql(
+        "main",
+        "CREATE TABLE parent (id int, code char(2), PRIMARY KEY (code, id));
+         CREATE TABLE kid (id int PRIMARY KEY, p bigint, code char(2),
+             FOREIGN KEY (p, code) REFERENCES parent (id, code) ON DELETE CASCADE);
+         INSERT INTO parent VALUES (1, 'ab'), (2, 'ab'); INSERT INTO kid VALUES (1, 1, 'ab')",
+    );
+    let late = |id| format!("SELECT pg_sleep(1.2); INSERT INTO kid VALUES ({id}, 1, 'ab')");
+    for (id, option) in [(2, ""), (3, " --merge")] {
+        let gone = commit(&cluster, "DELETE FROM kid") + option;
+        let writer = ["SELECT FROM parent WHERE id = 1 FOR UPDATE", &late(id)];
+        beside_writer(&cluster, writer, || _ = undo(&cluster, &gone));
+    }
+    assert_eq!(rows(&cluster, "kid"), "(1,1,ab) (2,1,ab) (3,1,ab)");
+
+    // The undo turns off a trigger of a table that it does not write.
+    let arrival = commit(&cluster, "INSERT INTO parent VALUES (3, 'ab')");
+    cluster.sql(
+        "main",
+        "CREATE FUNCTION nothing() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END';
+         CREATE TRIGGER note AFTER DELETE ON kid EXECUTE FUNCTION nothing()",
+    );
+    let writer =
+        ["INSERT INTO kid VALUES (4)", "SELECT pg_sleep(1.2); INSERT INTO parent VALUES (4, 'ab')"];
+    beside_writer(&cluster, writer, || _ = undo(&cluster, &arrival));
+    assert_eq!(rows(&cluster, "parent"), "(1,ab) (2,ab) (4,ab)");
 }
 
 /// Hazards H-R4 and H-R5.

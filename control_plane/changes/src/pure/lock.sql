@@ -4,17 +4,26 @@ DECLARE
             pg_partition_tree(root) JOIN pg_class c ON c.oid = relid WHERE level > 0
             AND relkind <> 'f' AND has_table_privilege(relid, 'UPDATE, DELETE, TRUNCATE'));
         target regclass;
-        patience text := current_setting('lock_timeout');
-        deadline timestamptz := clock_timestamp() + patience::interval;
+        deadline timestamptz := clock_timestamp() + current_setting('lock_timeout')::interval;
         longest numeric := (SELECT setting::int * 1.5 FROM pg_settings
             WHERE name = 'deadlock_timeout');
         pause numeric;
+        command text;
+        misses int := 0;
     BEGIN
+        -- The tables whose statement triggers a cascade would fire, since those get turned off.
+        wanted := wanted || ARRAY(SELECT DISTINCT conrelid::regclass
+            FROM pg_constraint JOIN pg_trigger ON tgrelid = conrelid
+            WHERE confrelid = ANY (wanted::oid[]) AND conrelid <> ALL (wanted::oid[])
+                AND (confdeltype NOT IN ('a', 'r') OR confupdtype NOT IN ('a', 'r'))
+                AND NOT tgisinternal AND tgtype & 1 = 0 AND tgenabled IN ('O', 'A'));
+
         -- A writer that has one table may want another, and must not lose its work for that.
         -- Postgres ends whoever finds a deadlock, and each looks once, after deadlock_timeout. So
         -- with a lock in hand, the undo waits for less than twice that at a time, and not at all
         -- for a writer that waits for it. Then it lets go, and begins again with the busy table.
         LOOP BEGIN
+            command := NULL;
             FOREACH target IN ARRAY wanted LOOP
                 pause := CASE WHEN target = wanted[1] THEN 'Infinity'::numeric ELSE 1 END;
                 LOOP BEGIN
@@ -40,10 +49,46 @@ DECLARE
             FOR target IN SELECT oid FROM pg_class WHERE oid = ANY (roots) AND relkind = 'p' LOOP
                 EXECUTE format('LOCK TABLE %s IN EXCLUSIVE MODE', target);
             END LOOP;
+
+            -- The rows that foreign keys will look up. If one is locked time and again, its whole
+            -- table is locked first. Those that this role cannot lock are left to the foreign key.
+            FOR target, command IN SELECT confrelid, format('SELECT pg_catalog.count(*) FROM ('
+                    'SELECT FROM %s %s p WHERE EXISTS (SELECT FROM pg_temp.varve_%s_old o '
+                    'LEFT JOIN pg_temp.varve_%3$s_new n USING (varve_row) WHERE %s AND (%s)) '
+                    'FOR KEY SHARE NOWAIT) locked',
+                    (SELECT 'ONLY' FROM pg_class WHERE oid = confrelid AND relkind = 'r'),
+                    confrelid::regclass, number,
+                    string_agg(format('p.%I::%s.%I OPERATOR(%s.%s) o.%I::%s.%I',
+                        theirs.attname, l.typnamespace::regnamespace, l.typname,
+                        oprnamespace::regnamespace, oprname,
+                        ours.attname, r.typnamespace::regnamespace, r.typname), ' AND '),
+                    string_agg(format('pg_catalog.concat(ROW(o.%I)) <> '
+                        'pg_catalog.concat(ROW(n.%1$I))', ours.attname), ' OR '))
+                FROM unnest(roots) WITH ORDINALITY own (root, number)
+                    JOIN pg_constraint c ON root = coalesce(pg_partition_root(conrelid), conrelid),
+                    unnest(conkey, confkey, conpfeqop) pair (our, their, equals)
+                    JOIN pg_operator o ON o.oid = equals
+                    JOIN pg_type l ON l.oid = oprleft JOIN pg_type r ON r.oid = oprright,
+                    pg_attribute ours, pg_attribute theirs
+                WHERE contype = 'f' AND conparentid = 0 AND confrelid <> ALL (roots::oid[])
+                    AND has_table_privilege(confrelid, 'UPDATE')
+                    AND (ours.attrelid, ours.attnum) = (conrelid, our)
+                    AND (theirs.attrelid, theirs.attnum) = (confrelid, their)
+                GROUP BY c.oid, confrelid, number
+            LOOP BEGIN
+                {usual_path}
+                EXECUTE command;
+                {own_path}
+            EXCEPTION WHEN syntax_error_or_access_rule_violation THEN
+            END; END LOOP;
             EXIT;
         EXCEPTION WHEN deadlock_detected OR lock_not_available THEN
             IF clock_timestamp() >= deadline THEN RAISE lock_not_available; END IF;
-            wanted := target || array_remove(wanted, target);
+            IF command IS NOT NULL AND misses < 3 THEN
+                misses := misses + 1;
+                PERFORM pg_sleep(0.1 * misses);
+            ELSE
+                wanted := target || array_remove(wanted, target);
+            END IF;
         END; END LOOP;
-        PERFORM set_config('lock_timeout', patience, true);
     END;

@@ -124,6 +124,20 @@ impl Part {
         )
     }
 
+    /// Gives the fates to their rows. This needs the `search_path` of the views that have printed
+    /// their keys, since the text of a `regclass` depends on it.
+    pub fn find_fates(&self) -> String {
+        let Part { own, table, .. } = self;
+        format!(
+            "ANALYZE pg_temp.{own}_old (varve_row), pg_temp.{own}_new (varve_row), \
+             pg_temp.{own}_later;
+    UPDATE pg_temp.{own}_later l SET varve_row = n.varve_row FROM pg_temp.{own}_new n
+        WHERE l.key = {};
+    ANALYZE pg_temp.{own}_later (varve_row);",
+            key_of(table, "n")
+        )
+    }
+
     /// Finds the present rows, their conflicts, and how many will be written.
     pub fn check_rows(&self, merge: Merge) -> String {
         let Part { own, counts: [old, new], fates, table, .. } = self;
@@ -135,7 +149,6 @@ impl Part {
         OR (SELECT count(*) FROM pg_temp.{own}_new) <> {new}
         OR (SELECT count(*) FROM pg_temp.{own}_later) <> {fates}
     THEN RAISE 'some rows of this script were not loaded'; END IF;
-    ANALYZE pg_temp.{own}_old (varve_row), pg_temp.{own}_new (varve_row), pg_temp.{own}_later;
     {find}
     ANALYZE pg_temp.{own}_now (varve_row, is_inserted);
     INSERT INTO pg_temp.varve_undone SELECT {name},
@@ -197,7 +210,7 @@ impl Part {
             CASE WHEN {is_updated} AND t.ctid IS NOT NULL THEN {reverts} END AS reverts,
             {is_updated} AND (t.ctid IS NULL OR true = ANY ({differs})) AS is_kept
         FROM pg_temp.{own}_new n LEFT JOIN pg_temp.{own}_old o ON o.varve_row = n.varve_row
-            LEFT JOIN pg_temp.{own}_later l ON l.key = {new_key}
+            LEFT JOIN pg_temp.{own}_later l ON l.varve_row = n.varve_row
             LEFT JOIN {source} t ON {}
                 AND CASE WHEN l.fate IN ('deleted', 'unsure') THEN {is_equal}
                     WHEN l.fate IS NOT NULL THEN l.fate = 'kept' AND t.xmin = l.writer

@@ -21,10 +21,6 @@ const FOR_UNDO: [(&str, &str); 3] =
 const BATCH_BYTES: usize = 256 << 10;
 /// One statement loads so many [fates](Fate).
 const BATCH_FATES: usize = 5000;
-/// The rows that this transaction has inserted or updated, and those deleted or updated. A row that
-/// moves to another partition counts as it would otherwise.
-const COUNTED: &str = "(SELECT ARRAY[sum(n_tup_ins + n_tup_upd), sum(n_tup_del + n_tup_upd)] \
-                       FROM pg_stat_xact_user_tables)";
 /// Functions in constraints, indexes and event triggers may count on the usual `search_path`. The
 /// script's queries of the catalogs must not, since others may have put operators there.
 const USUAL_PATH: &str =
@@ -163,7 +159,7 @@ END\n",
         }
         text += &format!(
             "CREATE TEMP TABLE {}_later (key pg_catalog.text, fate pg_catalog.text,\n    \
-             writer pg_catalog.xid) ON COMMIT DROP;\n",
+             writer pg_catalog.xid, varve_row bigint) ON COMMIT DROP;\n",
             part.own
         );
         self.parts.push(part);
@@ -229,7 +225,12 @@ END\n",
     }
 
     fn lock(&self) -> String {
-        fill(include_str!("lock.sql").trim_end(), &[("roots", self.roots())])
+        let values = [
+            ("roots", self.roots()),
+            ("usual_path", USUAL_PATH.into()),
+            ("own_path", OWN_PATH.into()),
+        ];
+        fill(include_str!("lock.sql").trim_end(), &values)
     }
 
     /// The names of its tables, as constants.
@@ -342,13 +343,13 @@ END\n",
             ("place", self.check_place()),
             ("lock", self.lock()),
             ("files", each(&Part::check_files, "\n    ")),
+            ("fates", each(&Part::find_fates, "\n    ")),
             ("force", target.force.to_string()),
             ("checks", each(&|part| part.check_rows(target.merge), "\n    ")),
             ("advice", constant(Some(&self.advice()))),
             ("advice_on_keys", self.advice_on_keys()),
             ("usual_path", USUAL_PATH.into()),
             ("own_path", OWN_PATH.into()),
-            ("counted", COUNTED.into()),
             ("mark", MARK.into()),
             ("writes", Vec::from_iter(writes).join(",\n            ")),
             ("order", order),

@@ -9,8 +9,9 @@ DECLARE
     command text;
     one record;
     swaps boolean;
-    before bigint[];
+    before pg_stat_xact_user_tables[];
     written bigint[];
+    further text;
 BEGIN
     {place}
     IF NOT current_setting('track_counts')::boolean THEN
@@ -31,6 +32,8 @@ BEGIN
             'If the table was truncated since, undo that first',
             (SELECT string_agg(DISTINCT name, ', ') FROM unnest(moved) name);
     END IF;
+
+    {fates}
 
     -- A row is untouched only if that commit has written its present version.
     {usual_path}
@@ -73,22 +76,32 @@ BEGIN
     FOREACH swaps IN ARRAY ARRAY[false, true] LOOP
         BEGIN
             PERFORM pg_catalog.pg_logical_emit_message(true, '{mark}', ''::text);
-            before := {counted};
+            before := ARRAY(SELECT s FROM pg_catalog.pg_stat_xact_user_tables s
+                WHERE n_tup_ins + n_tup_upd + n_tup_del > 0::bigint);
             WITH {writes}
             SELECT ARRAY[{order}] INTO written;
-            written := {counted};
             EXIT;
         EXCEPTION WHEN unique_violation OR exclusion_violation THEN
             IF swaps OR moved <> '{}' THEN RAISE; END IF;
         END;
     END LOOP;
     {own_path}
-    IF ARRAY[written[1] - before[1], written[2] - before[2]] <> (SELECT
-        ARRAY[sum(inserted + updated), sum(deleted + updated)]::bigint[] FROM pg_temp.varve_undone)
-    THEN
+
+    -- Postgres's counts of writes must be those of the undo. An update counts as a delete and an
+    -- insert, as it does if the row moves to another partition.
+    SELECT string_agg(name, ', ' ORDER BY name) INTO further FROM (
+        SELECT coalesce(pg_partition_root(relid), relid::regclass)::text AS name FROM (
+            SELECT relid, n_tup_ins + n_tup_upd, n_tup_del + n_tup_upd FROM pg_stat_xact_user_tables
+            UNION ALL SELECT relid, -n_tup_ins - n_tup_upd, -n_tup_del - n_tup_upd
+            FROM unnest(before)
+            UNION ALL SELECT name::regclass::oid, -inserted - updated, -deleted - updated
+            FROM pg_temp.varve_undone) counts (relid, added, removed)
+        WHERE added <> 0 OR removed <> 0
+        GROUP BY 1 HAVING sum(added) <> 0 OR sum(removed) <> 0) names;
+    IF further IS NOT NULL THEN
         RAISE 'nothing was changed, since a foreign key or a constraint trigger would have changed '
-            'further rows. Look for later rows that refer to those of this commit, and undo their '
-            'commits first';
+            'further rows in %. Look there for later rows that refer to those of this commit, and '
+            'undo their commits first', further;
     END IF;
 
     {sequences}
