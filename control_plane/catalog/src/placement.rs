@@ -194,7 +194,8 @@ impl Catalog {
         self.ports().any(|taken| taken == port)
     }
 
-    fn ports(&self) -> impl Iterator<Item = u16> {
+    /// The ports of all endpoints.
+    pub fn ports(&self) -> impl Iterator<Item = u16> {
         let branches = self.branches.of_project(DEFAULT_PROJECT, "");
         branches.flat_map(|branch| branch.endpoints().map(|kind| branch.port_of(kind)))
     }

@@ -21,7 +21,7 @@ use node::directory::cluster::AUTHORITY_KEY_FILE;
 use node::directory::password::PasswordKey;
 use node::directory::private_files::{sync_dir, write_private};
 use types::Architecture;
-use wire::port::free_ports;
+use wire::port::{self, free_ports};
 
 use crate::cli::progress::Display;
 use crate::cli::restore::UNFINISHED_FILE;
@@ -159,6 +159,7 @@ pub fn choose_ports(catalog: &mut Catalog, always: bool) -> anyhow::Result<()> {
         return Ok(());
     }
 
+    port::avoid(catalog.ports());
     let ports = free_ports(2)?;
     catalog.port_last = Some(ports[0]);
     let main = catalog.branch(MAIN)?.timeline_id;
@@ -167,7 +168,7 @@ pub fn choose_ports(catalog: &mut Catalog, always: bool) -> anyhow::Result<()> {
         let port = if is_main {
             ports[1]
         } else {
-            catalog.take_port(|port| port != ports[1] && is_free(port))?
+            catalog.take_port(|port| is_free(port) && port::claim(port))?
         };
         catalog.branches.change(id, |branch| branch.set_port_of(kind, port));
     }

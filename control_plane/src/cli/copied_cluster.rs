@@ -90,7 +90,6 @@ pub fn hold(cluster: &Cluster, occasion: &Occasion) -> anyhow::Result<Option<Hel
     }
     // Otherwise the hold would be written to the original's catalog.
     settings::check_not_shared(&cluster.dir, &cluster.settings)?;
-    let needs_ports = separate_ports(cluster, &original, occasion)?;
 
     let notice = format!(
         "this is a copy of the cluster in {}, so its backups, refreshes, following, expiry, \
@@ -103,11 +102,13 @@ pub fn hold(cluster: &Cluster, occasion: &Occasion) -> anyhow::Result<Option<Hel
         let tenant_id = cluster.settings.tenant_id;
         let store = CatalogStore::unread(bucket, tenant_id, cluster.catalog_version_file());
         store.catch_up().await?;
+        let stored = if store.exists().await { Some(store.get().await?) } else { None };
+        wire::port::avoid(stored.iter().flat_map(|catalog| catalog.ports()));
+        let needs_ports = separate_ports(cluster, &original, occasion)?;
+
         // Such a catalog has to be migrated before it can be changed.
-        if !store.exists().await || store.get().await?.predates_nodes() {
-            return Ok(None);
-        }
-        for Operation { kind, subject, .. } in store.get().await?.active_operations() {
+        let Some(stored) = stored.filter(|own| !own.predates_nodes()) else { return Ok(None) };
+        for Operation { kind, subject, .. } in stored.active_operations() {
             warn(format_args!("this copy leaves the {kind} of '{subject}' to its original"));
         }
         let hold = |catalog: &mut Catalog| {

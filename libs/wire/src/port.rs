@@ -1,6 +1,6 @@
 //! Finds free ports for listeners whose address is written into a configuration before they listen.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::io;
 use std::net::TcpListener;
 
@@ -15,6 +15,8 @@ const RECENT_MAX: usize = 500;
 
 /// A port stays free until its listener has started, so the next call could find it too.
 static RECENT: Mutex<VecDeque<u16>> = Mutex::new(VecDeque::new());
+/// See [`avoid`].
+static AVOIDED: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
 
 /// Ports on loopback on which nothing listens now, and that this process has not given out lately.
 ///
@@ -41,7 +43,8 @@ pub fn free_ports(count: usize) -> io::Result<Vec<u16>> {
         }
 
         let port = rand::random_range(PORT_MIN..end);
-        if !recent.contains(&port) && TcpListener::bind(("127.0.0.1", port)).is_ok() {
+        let is_known = recent.contains(&port) || AVOIDED.lock().contains(&port);
+        if !is_known && TcpListener::bind(("127.0.0.1", port)).is_ok() {
             ports.push(port);
             recent.push_back(port);
         }
@@ -51,14 +54,20 @@ pub fn free_ports(count: usize) -> io::Result<Vec<u16>> {
 }
 
 /// Keeps [`free_ports`] from giving out a `port` that was chosen in another way. Returns `false` if
-/// it has done so lately.
+/// it has done so lately, or if the port is to be avoided.
 pub fn claim(port: u16) -> bool {
     let mut recent = RECENT.lock();
-    let is_new = !recent.contains(&port);
+    let is_new = !recent.contains(&port) && !AVOIDED.lock().contains(&port);
     if is_new && port >= PORT_MIN {
         recent.push_back(port);
     }
     is_new
+}
+
+/// Keeps this process from ever giving out these `ports`. They seem free, but belong to a cluster
+/// or an endpoint that is stopped.
+pub fn avoid(ports: impl IntoIterator<Item = u16>) {
+    AVOIDED.lock().extend(ports);
 }
 
 #[cfg(test)]
@@ -78,6 +87,14 @@ mod tests {
         let claimed = Vec::from_iter((20_000..20_200).filter(|port| claim(*port)));
         assert!(claimed.len() > 100 && !claim(claimed[0]));
         assert!(free_ports(200).unwrap().iter().all(|port| !claimed.contains(port)));
+    }
+
+    #[test]
+    fn avoided_ports_are_neither_given_out_nor_claimed() {
+        let avoided = 21_000..24_000;
+        avoid(avoided.clone());
+        assert!(!claim(avoided.start));
+        assert!((0..1000).all(|_| !avoided.contains(&free_ports(1).unwrap()[0])));
     }
 
     #[test]

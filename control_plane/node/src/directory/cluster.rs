@@ -28,6 +28,8 @@
 //! A directory without `cluster.toml` or its copy is not a cluster yet: whatever an interrupted
 //! start left there is created again.
 
+use std::collections::BTreeSet;
+use std::net::TcpListener;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
@@ -36,7 +38,7 @@ use types::{Budget, DiskSpace, Major, NodeId, TenantId, TimelineId};
 use wire::auth::{Issuer, Scope, Verifier};
 use wire::nodes::{Node, Nodes};
 use wire::pageserver::HISTORY_SECONDS_DEFAULT;
-use wire::port::free_ports;
+use wire::port::{self, free_ports};
 use wire::sockets::Sockets;
 use wire::text_file::{self, Toml, good_copy};
 
@@ -256,6 +258,7 @@ impl Cluster {
     /// Gives the roles of this stopped cluster other ports on loopback, and drops the addresses
     /// that its owner has chosen. Safe to repeat.
     pub fn take_new_ports(&self) -> anyhow::Result<()> {
+        port::avoid(self.ports());
         let Settings { api, pageserver, .. } = &self.settings;
         let file = self.dir.join(SETTINGS_FILE);
         let mut text = without_keys(&Toml::read(&file)?.text, &["listen", "monitoring_address"]);
@@ -269,8 +272,7 @@ impl Cluster {
 
         let numbers = Vec::from_iter(self.safekeepers.last_read().iter().map(|own| own.node_id.0));
         self.set_safekeepers(&new_nodes(numbers.into_iter())?)?;
-        // The node chooses those that this file lacks.
-        write_private(&self.dir.join(PROXY_PORTS_FILE), "")?;
+        self.choose_proxy_port()?;
         sync_dir(&self.dir)
     }
 
@@ -359,15 +361,30 @@ impl Cluster {
     /// Whether the cluster's files give `port` to a role. Another process has chosen it then, and
     /// it seems free until that role has started.
     pub fn has_port(&self, port: u16) -> bool {
+        self.ports().contains(&port)
+    }
+
+    fn ports(&self) -> BTreeSet<u16> {
         let safekeepers = Nodes::open(&self.safekeepers_file()).map(|nodes| nodes.last_read());
         let mut nodes = safekeepers.unwrap_or_default();
         nodes.push(self.settings.pageserver.clone());
-        let mut addresses = nodes.iter().flat_map(|node| [&node.listen_pg, &node.listen_http]);
-        let is_it = |address: &String| address.ends_with(&format!(":{port}"));
+        let addresses = nodes.iter().flat_map(|node| [&node.listen_pg, &node.listen_http]);
+        let of_roles =
+            addresses.chain([&self.settings.api]).filter_map(|own| Some(own.rsplit_once(':')?.1));
         let of_proxy = std::fs::read_to_string(self.dir.join(PROXY_PORTS_FILE)).unwrap_or_default();
-        is_it(&self.settings.api)
-            || addresses.any(is_it)
-            || of_proxy.split_whitespace().any(|word| word.parse() == Ok(port))
+        of_roles.chain(of_proxy.split_whitespace()).filter_map(|word| word.parse().ok()).collect()
+    }
+
+    /// Chooses and stores the proxy's port on loopback. It also takes the next one.
+    pub fn choose_proxy_port(&self) -> anyhow::Result<u16> {
+        let is_free = |port| {
+            !self.has_port(port)
+                && TcpListener::bind(("127.0.0.1", port)).is_ok()
+                && port::claim(port)
+        };
+        let port = self.free_port(|port| is_free(port + 1))?;
+        write_private(&self.dir.join(PROXY_PORTS_FILE), &format!("{port} {}\n", port + 1))?;
+        Ok(port)
     }
 
     /// A free port on loopback that the cluster does not [have](Cluster::has_port), and that

@@ -15,7 +15,6 @@ use catalog::roster::NodeRole;
 
 use crate::directory::cluster::PROXY_PORTS_FILE;
 use crate::directory::networks::ListenAddress;
-use crate::directory::private_files::write_private;
 use crate::directory::settings::{self, Settings};
 use crate::shared::public_side::PublicSide;
 use crate::shared::state::SharedState;
@@ -94,14 +93,7 @@ fn loopback_port(state: &SharedState) -> anyhow::Result<u16> {
     let file = state.cluster.dir.join(PROXY_PORTS_FILE);
     let text = std::fs::read_to_string(&file).unwrap_or_default();
     let stored = text.split_whitespace().next().and_then(|port| port.parse().ok());
-    if let Some(port) = stored.filter(|port| (1..u16::MAX).contains(port)) {
-        return Ok(port);
-    }
-
-    let is_free = |port| {
-        !state.cluster.has_port(port) && std::net::TcpListener::bind((DIRECT_HOST, port)).is_ok()
-    };
-    let port = state.cluster.free_port(|port| is_free(port + 1))?;
-    write_private(&file, &format!("{port} {}\n", port + 1))?;
-    Ok(port)
+    stored
+        .filter(|port| (1..u16::MAX).contains(port))
+        .map_or_else(|| state.cluster.choose_proxy_port(), Ok)
 }
