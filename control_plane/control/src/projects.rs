@@ -11,12 +11,14 @@ use catalog::clients::Clients;
 use catalog::feature_level::FeatureLevel;
 use catalog::project::{DatabaseSystem, Limits, Origin, Project};
 use catalog::roles::pageserver_id;
+use catalog::roster::{NodeEntry, NodeRole};
 use catalog::{Catalog, CatalogError, DEFAULT_PROJECT, MAIN, branch_name};
 use jiff::Timestamp;
 use node::shared::blocking::internal;
 use node::shared::state::SharedState;
 use planner::host::sleep::PERIOD_DEFAULT;
 use planner::observed::report::major_suffix;
+use planner::observed::view::View;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 use tokio::time::timeout;
@@ -353,6 +355,7 @@ fn with_warnings(
     project.warnings = conflicts(project.limits, project.branches);
 
     let view = state.node.view();
+    project.warnings.extend(unenforced(&view, project.limits));
     let major = project.postgres_version;
     let is_first = view.catalog.as_ref().is_some_and(|own| own.first.postgres_version == major);
     let suffix = if is_first { String::new() } else { major_suffix(major) };
@@ -370,6 +373,30 @@ fn with_warnings(
         }
     }
     project
+}
+
+/// The warnings for the hosts that run endpoints, and cannot enforce some of these `limits`.
+fn unenforced(view: &View, limits: Limits) -> Vec<String> {
+    let wanted = [
+        ("size", limits.size_bytes),
+        ("memory", limits.memory_bytes),
+        ("cpu", limits.cpu_millicores),
+    ];
+    let hosts = view.roster.nodes.iter().filter(|node| node.is(NodeRole::Compute));
+    let is_fuse_preferred = hosts.clone().any(|node| node.has_fuse);
+    let warning = |node: &NodeEntry| {
+        let lost = &view.reports.get(&node.node_id)?.unenforced_limits;
+        let lost = wanted.iter().filter(|(name, limit)| limit.is_some() && lost.contains(*name));
+        let options = Vec::from_iter(lost.map(|(name, _)| format!("--max-{name}"))).join(" and ");
+        (!options.is_empty()).then(|| {
+            format!(
+                "the host of the node '{}' cannot enforce {options}, so endpoints run there \
+                 without that: 'varve doctor' on that host says why",
+                node.name
+            )
+        })
+    };
+    hosts.filter(|node| node.has_fuse || !is_fuse_preferred).filter_map(warning).collect()
 }
 
 /// What is wrong with the limits of a project that has this many branches.

@@ -242,6 +242,7 @@ impl World {
             taken_ports: BTreeSet::new(),
             renewals: BTreeMap::new(),
             omissions: omissions::decide(view, &node.history, now),
+            unenforced_limits: BTreeSet::new(),
             ..*own
         };
         for pageserver in view.pageservers().into_iter().chain(node.pageservers.keys().copied()) {

@@ -35,6 +35,13 @@ fn lost_features(rights: Rights) -> String {
         notices().contains("isolation of superusers")
     );
     assert_eq!(extension.status.success(), !notices().contains("extensions"), "{extension:?}");
+
+    let limited = cluster.json(&["project", "set", "shop", "--max-memory", "4GiB"]);
+    assert_eq!(
+        limited["warnings"].to_string().contains("cannot enforce --max-memory"),
+        notices().contains("limits on memory"),
+        "{limited}"
+    );
     notices()
 }
 

@@ -3,6 +3,7 @@
 //! The answer depends on the process that asks: a service has another user, other capabilities and
 //! another cgroup than a shell. So the node finds it out, and `varve doctor` asks the node.
 
+use std::collections::BTreeSet;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 
@@ -20,6 +21,8 @@ pub const ISOLATION: &str = "isolation of superusers";
 pub const FUSE: &str = "FUSE";
 /// That of the one which PgBouncer gives.
 pub const POOLING: &str = "pooling";
+const CGROUPS: &str = "limits on memory and CPU";
+const INSPECTION: &str = "a view into the processes of Postgres";
 
 /// One feature that depends on the host.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
@@ -66,6 +69,17 @@ pub fn find(cluster: &Cluster, folder: &str) -> Vec<Ability> {
         }
     }
     all
+}
+
+/// The limits of projects that cannot be enforced with `all` that [`find`] has found.
+pub fn unenforced_limits(cluster: &Cluster, all: &[Ability]) -> BTreeSet<String> {
+    let lacks = |feature| all.iter().any(|own| own.feature == feature && own.lack.is_some());
+    let limits = [
+        ("size", cluster.settings.hydrate == "eager" || lacks(FUSE) || lacks(INSPECTION)),
+        ("memory", lacks(CGROUPS)),
+        ("cpu", lacks(CGROUPS)),
+    ];
+    limits.into_iter().filter(|(_, is_lost)| *is_lost).map(|(name, _)| name.into()).collect()
 }
 
 /// What a trial that was killed has left is deleted by the next.
@@ -132,7 +146,7 @@ fn of_host(host: HostAbilities) -> Vec<Ability> {
         ("a ban on listening at other ports", host.landlock_ports, "use Linux 6.7 or later"),
         ("its list of extensions", host.listed_extensions, namespaces()),
         (
-            "limits on memory and CPU",
+            CGROUPS,
             host.cgroup_version.map(drop),
             "run Varve as one of its package's services, or limit its container as a whole",
         ),
@@ -151,7 +165,7 @@ fn of_host(host: HostAbilities) -> Vec<Ability> {
                      pages of 4 KiB";
     let for_all = [
         ability("writes of single blocks", check_page_size(), page_size),
-        ability("a view into the processes of Postgres", host.inspection, inspection),
+        ability(INSPECTION, host.inspection, inspection),
         ability("a reserve of disk space", host.reservations, reservations),
     ];
     for_all.into_iter().chain(for_projects).collect()

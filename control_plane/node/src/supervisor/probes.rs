@@ -55,7 +55,10 @@ pub async fn run(state: Arc<SharedState>, main: Handle) {
     // This starts processes, which would make the other probes late.
     let tried = state.clone();
     main.spawn_blocking(move || {
-        tried.abilities.set(abilities::find(&tried.cluster, abilities::TRIAL_DIR))
+        let found = abilities::find(&tried.cluster, abilities::TRIAL_DIR);
+        let unenforced = abilities::unenforced_limits(&tried.cluster, &found);
+        tried.node.report(|report| report.unenforced_limits = unenforced);
+        tried.abilities.set(found)
     });
 
     let node = &state.node;

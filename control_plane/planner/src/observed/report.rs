@@ -69,6 +69,9 @@ pub struct Report {
     pub memory_bytes: Option<u64>,
     /// The memory that the sizes of its endpoints add up to, without the sleepers.
     pub reserved_bytes: u64,
+    /// The limits of projects that its host cannot enforce: `size`, `memory` or `cpu`.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub unenforced_limits: BTreeSet<String>,
     /// Its kind of processor.
     #[serde(skip_serializing_if = "Architecture::is_implied")]
     pub architecture: Architecture,
