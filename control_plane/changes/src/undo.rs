@@ -33,6 +33,7 @@ use crate::view::{failed, log_in};
 /// SQLSTATE of a lock that was not granted in time.
 const LOCK_TIMEOUT: &str = "55P03";
 const DEADLOCK: &str = "40P01";
+const NOT_ALLOWED: &str = "42501";
 /// That of `RAISE`. The script's own errors say all that is needed.
 const RAISED: &str = "P0001";
 /// Those of a value, a column and a table that are no longer known, as after a label of an enum was
@@ -94,12 +95,16 @@ impl Sink<'_> {
             WireError::Server { code, message, detail, .. } => refusal(match &code[..] {
                 RAISED => message,
                 LOCK_TIMEOUT => "nothing was changed, since other transactions keep these tables \
-                                 locked, or rows that their foreign keys refer to: 'varve top' \
+                                 locked, or what their foreign keys need in others: 'varve top' \
                                  shows them. End them, or pause the writers"
                     .into(),
                 DEADLOCK => "nothing was changed, since the undo and another transaction have \
                              waited for each other: repeat it"
                     .into(),
+                NOT_ALLOWED => format!(
+                    "nothing was changed, since the undo's role lacks a right: {message}. Grant \
+                     that, or name another role with --role"
+                ),
                 code if MISFITS.contains(&code) => format!(
                     "nothing was changed, since the schema no longer fits the rows of that commit: \
                      {message}. Change that back, or copy what you need from a branch before it"

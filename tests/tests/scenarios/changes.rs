@@ -497,18 +497,30 @@ fn an_undo_lets_a_writer_pass_that_takes_its_tables_in_another_order() {
     // only after the undo has looked for a deadlock.
     cluster.sql(
         "main",
-        "CREATE TABLE parent (id int, code char(2), PRIMARY KEY (code, id));
-         CREATE TABLE kid (id int PRIMARY KEY, p bigint, code char(2),
+        "CREATE TABLE parent (id int, code char(2) COLLATE ucs_basic, PRIMARY KEY (code, id))
+             PARTITION BY LIST (id);
+         CREATE TABLE parents PARTITION OF parent DEFAULT;
+         CREATE TABLE kid (id int PRIMARY KEY, p bigint, code char(2) COLLATE \"C\", u int UNIQUE,
              FOREIGN KEY (p, code) REFERENCES parent (id, code) ON DELETE CASCADE);
-         INSERT INTO parent VALUES (1, 'ab'), (2, 'ab'); INSERT INTO kid VALUES (1, 1, 'ab')",
+         INSERT INTO parent VALUES (1, 'ab'), (2, 'ab');
+         INSERT INTO kid VALUES (1, 1, 'ab', 1)",
     );
-    let late = |id| format!("SELECT pg_sleep(1.2); INSERT INTO kid VALUES ({id}, 1, 'ab')");
-    for (id, option) in [(2, ""), (3, " --merge")] {
-        let gone = commit(&cluster, "DELETE FROM kid") + option;
-        let writer = ["SELECT FROM parent WHERE id = 1 FOR UPDATE", &late(id)];
-        beside_writer(&cluster, writer, || _ = undo(&cluster, &gone));
+    let late = |id| format!("SELECT pg_sleep(1.2); INSERT INTO kid VALUES ({id}, 1, 'ab', {id})");
+    let swap = "UPDATE kid SET u = -u; UPDATE kid SET u = 3 + u";
+    for (id, mistake, option) in [(2, "DELETE FROM kid", " --merge"), (3, swap, "")] {
+        let mistake = commit(&cluster, mistake) + option;
+        let writer = ["SELECT FROM parents WHERE id = 1 FOR UPDATE", &late(id)];
+        beside_writer(&cluster, writer, || _ = undo(&cluster, &mistake));
     }
-    assert_eq!(rows(&cluster, "kid"), "(1,1,ab) (2,1,ab) (3,1,ab)");
+    assert_eq!(rows(&cluster, "kid"), "(1,1,ab,1) (2,1,ab,2) (3,1,ab,3)");
+
+    // That row becomes free, while its table stays in use.
+    let gone = commit(&cluster, "DELETE FROM kid WHERE id = 3");
+    let first = "BEGIN; SELECT FROM parent WHERE id = 2 FOR UPDATE;
+        SAVEPOINT s; SELECT FROM parent WHERE id = 1 FOR UPDATE";
+    let last = "ROLLBACK TO s; DO $$BEGIN FOR i IN 1..300 LOOP
+        EXIT WHEN (SELECT count(*) FROM kid) = 3; PERFORM pg_sleep(0.1); END LOOP; END$$; COMMIT";
+    beside_writer(&cluster, [first, last], || _ = undo(&cluster, &gone));
 
     // The undo turns off a trigger of a table that it does not write.
     let arrival = commit(&cluster, "INSERT INTO parent VALUES (3, 'ab')");

@@ -3,6 +3,7 @@ DECLARE
         wanted regclass[] := roots || ARRAY(SELECT relid FROM unnest(roots) root,
             pg_partition_tree(root) JOIN pg_class c ON c.oid = relid WHERE level > 0
             AND relkind <> 'f' AND has_table_privilege(relid, 'UPDATE, DELETE, TRUNCATE'));
+        referenced regclass[] := '{}';
         target regclass;
         deadline timestamptz := clock_timestamp() + current_setting('lock_timeout')::interval;
         longest numeric := (SELECT setting::int * 1.5 FROM pg_settings
@@ -24,8 +25,9 @@ DECLARE
         -- for a writer that waits for it. Then it lets go, and begins again with the busy table.
         LOOP BEGIN
             command := NULL;
-            FOREACH target IN ARRAY wanted LOOP
-                pause := CASE WHEN target = wanted[1] THEN 'Infinity'::numeric ELSE 1 END;
+            FOREACH target IN ARRAY referenced || wanted LOOP
+                pause := CASE WHEN referenced = '{}' AND target = wanted[1]
+                    THEN 'Infinity'::numeric ELSE 1 END;
                 LOOP BEGIN
                     PERFORM set_config('lock_timeout', ceil(greatest(1, least(pause,
                         extract(epoch FROM deadline - clock_timestamp()) * 1000)))::text, true);
@@ -50,21 +52,24 @@ DECLARE
                 EXECUTE format('LOCK TABLE %s IN EXCLUSIVE MODE', target);
             END LOOP;
 
-            -- The rows that foreign keys will look up. If one is locked time and again, its whole
-            -- table is locked first. Those that this role cannot lock are left to the foreign key.
+            -- The rows that foreign keys will look up. If one is locked time and again, the next
+            -- attempt begins with its whole table. Those that this role cannot lock are left out.
             FOR target, command IN SELECT confrelid, format('SELECT pg_catalog.count(*) FROM ('
                     'SELECT FROM %s %s p WHERE EXISTS (SELECT FROM pg_temp.varve_%s_old o '
-                    'LEFT JOIN pg_temp.varve_%3$s_new n USING (varve_row) WHERE %s AND (%s)) '
-                    'FOR KEY SHARE NOWAIT) locked',
+                    'LEFT JOIN pg_temp.varve_%3$s_new n USING (varve_row) '
+                    'WHERE %s AND (%L OR %s)) FOR KEY SHARE NOWAIT) locked',
                     (SELECT 'ONLY' FROM pg_class WHERE oid = confrelid AND relkind = 'r'),
                     confrelid::regclass, number,
-                    string_agg(format('p.%I::%s.%I OPERATOR(%s.%s) o.%I::%s.%I',
-                        theirs.attname, l.typnamespace::regnamespace, l.typname,
+                    string_agg(format('(p.%I %s)::%s.%I OPERATOR(%s.%s) o.%I::%s.%I',
+                        theirs.attname, 'COLLATE ' || nullif(theirs.attcollation, 0)::regcollation,
+                        l.typnamespace::regnamespace, l.typname,
                         oprnamespace::regnamespace, oprname,
                         ours.attname, r.typnamespace::regnamespace, r.typname), ' AND '),
+                    may_reinsert,
                     string_agg(format('pg_catalog.concat(ROW(o.%I)) <> '
                         'pg_catalog.concat(ROW(n.%1$I))', ours.attname), ' OR '))
-                FROM unnest(roots) WITH ORDINALITY own (root, number)
+                FROM unnest(roots, ARRAY[{may_reinsert}])
+                        WITH ORDINALITY own (root, may_reinsert, number)
                     JOIN pg_constraint c ON root = coalesce(pg_partition_root(conrelid), conrelid),
                     unnest(conkey, confkey, conpfeqop) pair (our, their, equals)
                     JOIN pg_operator o ON o.oid = equals
@@ -72,9 +77,10 @@ DECLARE
                     pg_attribute ours, pg_attribute theirs
                 WHERE contype = 'f' AND conparentid = 0 AND confrelid <> ALL (roots::oid[])
                     AND has_table_privilege(confrelid, 'UPDATE')
+                    AND EXISTS (SELECT FROM pg_trigger WHERE tgconstraint = c.oid)
                     AND (ours.attrelid, ours.attnum) = (conrelid, our)
                     AND (theirs.attrelid, theirs.attnum) = (confrelid, their)
-                GROUP BY c.oid, confrelid, number
+                GROUP BY c.oid, confrelid, may_reinsert, number
             LOOP BEGIN
                 {usual_path}
                 EXECUTE command;
@@ -84,11 +90,20 @@ DECLARE
             EXIT;
         EXCEPTION WHEN deadlock_detected OR lock_not_available THEN
             IF clock_timestamp() >= deadline THEN RAISE lock_not_available; END IF;
-            IF command IS NOT NULL AND misses < 3 THEN
-                misses := misses + 1;
-                PERFORM pg_sleep(0.1 * misses);
-            ELSE
-                wanted := target || array_remove(wanted, target);
+            IF command IS NULL THEN
+                IF target = ANY (wanted) THEN
+                    wanted := target || array_remove(wanted, target);
+                END IF;
+                referenced := '{}';
+                misses := 0;
+                CONTINUE;
+            END IF;
+            misses := misses + 1;
+            PERFORM pg_sleep(0.1 * least(misses, 5));
+            IF misses >= 3 THEN
+                referenced := referenced || target || ARRAY(SELECT relid
+                    FROM pg_partition_tree(target)
+                    WHERE level > 0 AND has_table_privilege(relid, 'UPDATE'));
             END IF;
         END; END LOOP;
     END;

@@ -73,6 +73,11 @@ impl Part {
         self.counts.iter().all(|count| *count > self.matched)
     }
 
+    /// Whether it may revert an update by a delete and an insert, which checks all foreign keys.
+    pub fn may_reinsert(&self) -> bool {
+        self.updated_columns().any(|own| own.is_identity || own.is_unique)
+    }
+
     /// Rows that are deleted and inserted would lose the columns that were added since.
     fn check_columns(&self) -> String {
         if !self.replaces_rows() && !self.updated_columns().any(|own| own.is_identity) {

@@ -225,8 +225,10 @@ END\n",
     }
 
     fn lock(&self) -> String {
+        let may_reinsert = self.parts.iter().map(|part| part.may_reinsert().to_string());
         let values = [
             ("roots", self.roots()),
+            ("may_reinsert", Vec::from_iter(may_reinsert).join(", ")),
             ("usual_path", USUAL_PATH.into()),
             ("own_path", OWN_PATH.into()),
         ];
