@@ -8,7 +8,6 @@ use wire::problems::ProblemCode;
 
 use super::compute::Compute;
 use super::disk_guard;
-use crate::Config;
 use crate::endpoint::notes::Notes;
 use crate::endpoint::status::Board;
 use crate::files::fuse;
@@ -16,6 +15,7 @@ use crate::postgres::cgroup::{self, Controller};
 use crate::postgres::local_dir::LocalDir;
 use crate::postgres::owner::Owner;
 use crate::postgres::{program, sessions};
+use crate::{Config, Hydrate};
 
 /// An end at the limit on memory is a problem for this long.
 const OUT_OF_MEMORY_FOR: Duration = Duration::from_secs(3600);
@@ -86,6 +86,10 @@ pub async fn limit_size(compute: &Compute, owner: Owner) {
     let board = &compute.board;
     match (compute.config.limits.size_bytes, &compute.mount) {
         (None, _) => {}
+        (Some(_), None) if compute.config.hydrate == Hydrate::Eager => {
+            let reason = "it needs FUSE, which hydrate = \"eager\" turns off. Set that to \"auto\"";
+            report_not_enforced(board, "size", reason);
+        }
         (Some(_), None) => report_not_enforced(board, "size", "the endpoint runs without FUSE"),
         (Some(bytes), Some(mount)) => match fuse::can_inspect(compute.postmaster().pid(), owner) {
             Ok(()) => mount.limit_size(bytes, owner, &board.problems).await,

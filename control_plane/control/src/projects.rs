@@ -377,26 +377,30 @@ fn with_warnings(
 
 /// The warnings for the hosts that run endpoints, and cannot enforce some of these `limits`.
 fn unenforced(view: &View, limits: Limits) -> Vec<String> {
+    const FUSE: &str = "FUSE, which hydrate = \"eager\" turns off, and a view into processes";
     let wanted = [
-        ("size", limits.size_bytes),
-        ("memory", limits.memory_bytes),
-        ("cpu", limits.cpu_millicores),
+        ("size", limits.size_bytes, FUSE),
+        ("memory", limits.memory_bytes, "cgroups"),
+        ("cpu", limits.cpu_millicores, "cgroups"),
     ];
     let hosts = view.roster.nodes.iter().filter(|node| node.is(NodeRole::Compute));
     let is_fuse_preferred = hosts.clone().any(|node| node.has_fuse);
-    let warning = |node: &NodeEntry| {
-        let lost = &view.reports.get(&node.node_id)?.unenforced_limits;
-        let lost = wanted.iter().filter(|(name, limit)| limit.is_some() && lost.contains(*name));
-        let options = Vec::from_iter(lost.map(|(name, _)| format!("--max-{name}"))).join(" and ");
-        (!options.is_empty()).then(|| {
+    let hosts = hosts.filter(|node| node.has_fuse || !is_fuse_preferred);
+
+    let warning = |(name, _, need): (&str, _, &str)| {
+        let fails = |node: &&NodeEntry| {
+            view.reports.get(&node.node_id).is_some_and(|own| own.unenforced_limits.contains(name))
+        };
+        let names = Vec::from_iter(hosts.clone().filter(fails).map(|node| &*node.name));
+        (!names.is_empty()).then(|| {
             format!(
-                "the host of the node '{}' cannot enforce {options}, so endpoints run there \
-                 without that: 'varve doctor' on that host says why",
-                node.name
+                "Varve cannot enforce --max-{name} on '{}', so endpoints run there without it. It \
+                 needs {need}: 'varve doctor' shows what a host lacks",
+                names.join("', '")
             )
         })
     };
-    hosts.filter(|node| node.has_fuse || !is_fuse_preferred).filter_map(warning).collect()
+    wanted.into_iter().filter(|(_, limit, _)| limit.is_some()).filter_map(warning).collect()
 }
 
 /// What is wrong with the limits of a project that has this many branches.

@@ -140,7 +140,8 @@ impl Endpoint {
             return print_json(&Outcome { endpoint, problems });
         }
 
-        let kind = in_words(&endpoint);
+        // A standby that is stopped is an ordinary replica again.
+        let kind = if name.standby { "standby".into() } else { in_words(&endpoint) };
         let address = endpoint.connection_string.unwrap_or_default();
         print(
             format!(

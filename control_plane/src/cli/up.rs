@@ -590,7 +590,10 @@ async fn start_endpoints(
     let notices = machine.notices.iter().filter(|found| {
         found.problem.code != ProblemCode::FeatureLost && !ran_before(&found.process)
     });
-    for found in ports.chain(notices) {
+    let limits = machine.problems.iter().filter(|found| {
+        found.problem.code == ProblemCode::LimitNotEnforced && !ran_before(&found.process)
+    });
+    for found in ports.chain(limits).chain(notices) {
         warn(format_args!("{}: {}", as_typed(&found.process), found.problem.message));
     }
     Ok(main)

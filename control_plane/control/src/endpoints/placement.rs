@@ -336,7 +336,8 @@ async fn await_serving(
     let outcome = |view: &View| {
         let now = view.catalog.as_ref()?.same_branch(branch).ok();
         let Some(branch) = now.filter(|branch| branch.placement(kind).should_run) else {
-            let reason = format!("the endpoint of '{name}' was stopped while it started");
+            let what = if kind.is_replica() { "replica" } else { "endpoint" };
+            let reason = format!("the {what} of '{name}' was stopped while it started");
             return Some(Err(failed(reason)));
         };
 

@@ -11,6 +11,7 @@ use compute_ctl::{HostAbilities, capabilities};
 use serde::{Deserialize, Serialize};
 
 use crate::directory::cluster::Cluster;
+use crate::directory::settings::Settings;
 use crate::directory::{local_dirs, pgbouncer};
 
 /// The folder for the node's trials, beside those of the endpoints.
@@ -72,10 +73,10 @@ pub fn find(cluster: &Cluster, folder: &str) -> Vec<Ability> {
 }
 
 /// The limits of projects that cannot be enforced with `all` that [`find`] has found.
-pub fn unenforced_limits(cluster: &Cluster, all: &[Ability]) -> BTreeSet<String> {
+pub fn unenforced_limits(settings: &Settings, all: &[Ability]) -> BTreeSet<String> {
     let lacks = |feature| all.iter().any(|own| own.feature == feature && own.lack.is_some());
     let limits = [
-        ("size", cluster.settings.hydrate == "eager" || lacks(FUSE) || lacks(INSPECTION)),
+        ("size", settings.hydrate == "eager" || lacks(FUSE) || lacks(INSPECTION)),
         ("memory", lacks(CGROUPS)),
         ("cpu", lacks(CGROUPS)),
     ];

@@ -102,7 +102,8 @@ pub fn start_failure(log: &Path) -> String {
     if tail.lines().next_back().is_some_and(|line| line.contains("Address already in use")) {
         return format!(
             "{tail}\nAnother program has that port: end it, or change the port in cluster.toml \
-             (of a safekeeper in safekeepers.toml)"
+             (of a safekeeper in safekeepers.toml). If that program is a copy of this cluster, \
+             stop it, and start this one first"
         );
     }
     tail

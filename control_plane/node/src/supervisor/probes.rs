@@ -55,10 +55,8 @@ pub async fn run(state: Arc<SharedState>, main: Handle) {
     // This starts processes, which would make the other probes late.
     let tried = state.clone();
     main.spawn_blocking(move || {
-        let found = abilities::find(&tried.cluster, abilities::TRIAL_DIR);
-        let unenforced = abilities::unenforced_limits(&tried.cluster, &found);
-        tried.node.report(|report| report.unenforced_limits = unenforced);
-        tried.abilities.set(found)
+        tried.abilities.get_or_init(|| abilities::find(&tried.cluster, abilities::TRIAL_DIR));
+        report_capacity(&tried);
     });
 
     let node = &state.node;
@@ -175,11 +173,15 @@ fn disks(state: &SharedState) -> Vec<DiskSpace> {
     dirs.filter_map(|dir| wire::cache::disk_space(dir).ok()).collect()
 }
 
-/// Puts into the node's report how many endpoints it takes, as its settings say now, and how much
-/// of its memory they have.
+/// Puts into the node's report how many endpoints it takes, as its settings say now, how much of
+/// its memory they have, and which limits it cannot enforce.
 pub fn report_capacity(state: &SharedState) {
     let memory = memory_bytes();
-    let capacity = settings::read(&state.cluster.dir).ok().and_then(|settings| {
+    let settings = settings::read(&state.cluster.dir).ok();
+    let found = state.abilities.get().map_or(&[][..], Vec::as_slice);
+    let unenforced =
+        abilities::unenforced_limits(settings.as_ref().unwrap_or(&state.cluster.settings), found);
+    let capacity = settings.and_then(|settings| {
         settings
             .max_endpoints
             .map(|count| count.get() as usize)
@@ -190,6 +192,7 @@ pub fn report_capacity(state: &SharedState) {
         report.capacity = capacity.or(report.capacity);
         report.memory_bytes = memory;
         report.reserved_bytes = reserved;
+        report.unenforced_limits = unenforced;
     });
 
     match memory.filter(|memory| reserved > *memory) {
