@@ -514,6 +514,12 @@ fn an_undo_lets_a_writer_pass_that_takes_its_tables_in_another_order() {
     }
     assert_eq!(rows(&cluster, "kid"), "(1,1,ab,1) (2,1,ab,2) (3,1,ab,3)");
 
+    // Without a swap, the undo needs no such row.
+    let shift = commit(&cluster, "UPDATE kid SET u = u + 10");
+    let script = cluster.varve(&["undo", &shift]);
+    let checks = script.replace("COMMIT;", "SELECT xmax = xid(pg_current_xact_id()) FROM parent;");
+    assert!(cluster.sql("main", &checks).ends_with("f\nf"));
+
     // That row becomes free, while its table stays in use.
     let gone = commit(&cluster, "DELETE FROM kid WHERE id = 3");
     let first = "BEGIN; SELECT FROM parent WHERE id = 2 FOR UPDATE;

@@ -4,6 +4,7 @@ DECLARE
             pg_partition_tree(root) JOIN pg_class c ON c.oid = relid WHERE level > 0
             AND relkind <> 'f' AND has_table_privilege(relid, 'UPDATE, DELETE, TRUNCATE'));
         referenced regclass[] := '{}';
+        reinserts boolean[] := ARRAY[{may_reinsert}];
         target regclass;
         deadline timestamptz := clock_timestamp() + current_setting('lock_timeout')::interval;
         longest numeric := (SELECT setting::int * 1.5 FROM pg_settings
@@ -60,16 +61,16 @@ DECLARE
                     'WHERE %s AND (%L OR %s)) FOR KEY SHARE NOWAIT) locked',
                     (SELECT 'ONLY' FROM pg_class WHERE oid = confrelid AND relkind = 'r'),
                     confrelid::regclass, number,
-                    string_agg(format('(p.%I %s)::%s.%I OPERATOR(%s.%s) o.%I::%s.%I',
+                    string_agg(format('(p.%I %s)%s OPERATOR(%s.%s) o.%I::%s.%I',
                         theirs.attname, 'COLLATE ' || nullif(theirs.attcollation, 0)::regcollation,
-                        l.typnamespace::regnamespace, l.typname,
+                        CASE WHEN l.typtype <> 'p' -- A cast to anyarray would drop the collation.
+                            THEN format('::%s.%I', l.typnamespace::regnamespace, l.typname) END,
                         oprnamespace::regnamespace, oprname,
                         ours.attname, r.typnamespace::regnamespace, r.typname), ' AND '),
-                    may_reinsert,
+                    reinserts[number],
                     string_agg(format('pg_catalog.concat(ROW(o.%I)) <> '
                         'pg_catalog.concat(ROW(n.%1$I))', ours.attname), ' OR '))
-                FROM unnest(roots, ARRAY[{may_reinsert}])
-                        WITH ORDINALITY own (root, may_reinsert, number)
+                FROM unnest(roots) WITH ORDINALITY own (root, number)
                     JOIN pg_constraint c ON root = coalesce(pg_partition_root(conrelid), conrelid),
                     unnest(conkey, confkey, conpfeqop) pair (our, their, equals)
                     JOIN pg_operator o ON o.oid = equals
@@ -80,7 +81,7 @@ DECLARE
                     AND EXISTS (SELECT FROM pg_trigger WHERE tgconstraint = c.oid)
                     AND (ours.attrelid, ours.attnum) = (conrelid, our)
                     AND (theirs.attrelid, theirs.attnum) = (confrelid, their)
-                GROUP BY c.oid, confrelid, may_reinsert, number
+                GROUP BY c.oid, confrelid, number
             LOOP BEGIN
                 {usual_path}
                 EXECUTE command;

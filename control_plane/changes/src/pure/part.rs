@@ -73,9 +73,20 @@ impl Part {
         self.counts.iter().all(|count| *count > self.matched)
     }
 
-    /// Whether it may revert an update by a delete and an insert, which checks all foreign keys.
-    pub fn may_reinsert(&self) -> bool {
-        self.updated_columns().any(|own| own.is_identity || own.is_unique)
+    /// A condition for whether it may revert an update by a delete and an insert, which checks all
+    /// foreign keys. It does so for an identity, and if a row has taken another's unique value.
+    pub fn may_reinsert(&self) -> String {
+        let Part { own, .. } = self;
+        let is_taken = |column| {
+            let [old, new] = ["o", "n"].map(|alias| text_of(alias, [column]));
+            format!(
+                " OR EXISTS (SELECT FROM pg_temp.{own}_old o JOIN pg_temp.{own}_new n
+                        ON {old} = {new} AND o.varve_row <> n.varve_row)"
+            )
+        };
+        let swaps = self.updated_columns().filter(|own| own.is_unique).map(is_taken);
+        let has_identity = self.updated_columns().any(|own| own.is_identity);
+        format!("{has_identity}{}", String::from_iter(swaps))
     }
 
     /// Rows that are deleted and inserted would lose the columns that were added since.

@@ -225,7 +225,7 @@ END\n",
     }
 
     fn lock(&self) -> String {
-        let may_reinsert = self.parts.iter().map(|part| part.may_reinsert().to_string());
+        let may_reinsert = self.parts.iter().map(Part::may_reinsert);
         let values = [
             ("roots", self.roots()),
             ("may_reinsert", Vec::from_iter(may_reinsert).join(", ")),
