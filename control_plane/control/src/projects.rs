@@ -16,6 +16,7 @@ use catalog::{Catalog, CatalogError, DEFAULT_PROJECT, MAIN, branch_name};
 use jiff::Timestamp;
 use node::shared::blocking::internal;
 use node::shared::state::SharedState;
+use node::supervisor::probes;
 use planner::host::sleep::PERIOD_DEFAULT;
 use planner::observed::report::major_suffix;
 use planner::observed::view::View;
@@ -354,6 +355,10 @@ fn with_warnings(
 ) -> ProjectInfo {
     project.warnings = conflicts(project.limits, project.branches);
 
+    if project.limits.size_bytes.is_some() {
+        // The setting `hydrate` may have changed a moment ago.
+        probes::report_capacity(state);
+    }
     let view = state.node.view();
     project.warnings.extend(unenforced(&view, project.limits));
     let major = project.postgres_version;
