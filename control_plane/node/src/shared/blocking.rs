@@ -1,6 +1,7 @@
 //! Work that waits for disks and processes runs on threads of its own, so that requests do not wait
 //! for it.
 
+use tokio::task::JoinError;
 use wire::http::ApiError;
 
 /// The API's answer when the request was valid but the server failed.
@@ -13,5 +14,9 @@ pub async fn run<T: Send + 'static>(
     work: impl FnOnce() -> anyhow::Result<T> + Send + 'static,
 ) -> Result<T, ApiError> {
     let outcome = wire::task::spawn_blocking(work).await;
+    if outcome.as_ref().is_err_and(JoinError::is_cancelled) {
+        // The runtime is shutting down, and cancels the caller next. That is no failure of `work`.
+        return std::future::pending().await;
+    }
     outcome.map_err(|error| internal(error.into()))?.map_err(internal)
 }
