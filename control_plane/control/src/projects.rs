@@ -4,6 +4,7 @@
 //! of a deleted project, and deletes its data when its time is over.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use catalog::branch::Stage;
@@ -293,7 +294,7 @@ pub fn names<'a>(catalog: &'a Catalog, first: &str) -> impl Iterator<Item = &'a 
 }
 
 /// Makes a project. Its storage is made when it is first used.
-pub async fn create(state: &SharedState, new: NewProject) -> Result<ProjectInfo, ApiError> {
+pub async fn create(state: &Arc<SharedState>, new: NewProject) -> Result<ProjectInfo, ApiError> {
     let sleep_after = new.clients.sleep_after_seconds;
     let sizes = new.sizes;
     let listed = new.extensions.clone();
@@ -342,22 +343,25 @@ pub async fn create(state: &SharedState, new: NewProject) -> Result<ProjectInfo,
 
     let made = describe(state, &*state.catalog.get().await?, name)?;
     let mut made =
-        with_warnings(state, ProjectInfo { password: Some(password), ..made }, listed.as_ref());
+        with_warnings(state, ProjectInfo { password: Some(password), ..made }, listed.as_ref())
+            .await;
     made.warnings.extend(sleep::why_not(state, sleep_after).await);
     Ok(made)
 }
 
 /// Adds what will not work in a project whose list of extensions may just have been set.
-fn with_warnings(
-    state: &SharedState,
+async fn with_warnings(
+    state: &Arc<SharedState>,
     mut project: ProjectInfo,
     listed: Option<&BTreeSet<String>>,
 ) -> ProjectInfo {
     project.warnings = conflicts(project.limits, project.branches);
 
     if project.limits.size_bytes.is_some() {
-        // The setting `hydrate` may have changed a moment ago.
-        probes::report_capacity(state);
+        // The setting `hydrate` may have changed a moment ago. The change of the project is stored,
+        // so it is no reason to fail if this does.
+        let state = state.clone();
+        let _ = wire::task::spawn_blocking(move || probes::report_capacity(&state)).await;
     }
     let view = state.node.view();
     project.warnings.extend(unenforced(&view, project.limits));
@@ -565,7 +569,7 @@ fn check_extensions(names: &BTreeSet<String>) -> Result<(), ApiError> {
 
 /// Changes the extensions, the limits or the rules for the clients of a project.
 pub async fn change(
-    state: &SharedState,
+    state: &Arc<SharedState>,
     name: &str,
     change: &ChangeProject,
 ) -> Result<ProjectInfo, ApiError> {
@@ -592,7 +596,7 @@ pub async fn change(
         describe(state, catalog, name)
     };
     let mut project =
-        with_warnings(state, state.catalog.update(set).await?, change.extensions.as_ref());
+        with_warnings(state, state.catalog.update(set).await?, change.extensions.as_ref()).await;
     state.update_view().await;
 
     let restricts = change.clients.require_tls == Some(true)
