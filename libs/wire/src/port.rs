@@ -74,8 +74,13 @@ pub fn avoid(ports: impl IntoIterator<Item = u16>) {
 mod tests {
     use super::*;
 
+    /// `cargo test` runs them in one process, where each would push the others' ports out of
+    /// [`RECENT`].
+    static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
+
     #[test]
     fn ports_are_free() {
+        let _alone = ONE_AT_A_TIME.lock();
         for port in free_ports(20).unwrap() {
             TcpListener::bind(("127.0.0.1", port)).unwrap();
         }
@@ -83,6 +88,7 @@ mod tests {
 
     #[test]
     fn a_port_is_either_claimed_or_given_out() {
+        let _alone = ONE_AT_A_TIME.lock();
         assert!(!claim(free_ports(1).unwrap()[0]));
         let claimed = Vec::from_iter((20_000..20_200).filter(|port| claim(*port)));
         assert!(claimed.len() > 100 && !claim(claimed[0]));
@@ -91,6 +97,7 @@ mod tests {
 
     #[test]
     fn avoided_ports_are_neither_given_out_nor_claimed() {
+        let _alone = ONE_AT_A_TIME.lock();
         let avoided = 21_000..24_000;
         avoid(avoided.clone());
         assert!(!claim(avoided.start));
@@ -99,6 +106,7 @@ mod tests {
 
     #[test]
     fn no_port_comes_again_soon_although_nothing_listens_yet() {
+        let _alone = ONE_AT_A_TIME.lock();
         let ports: Vec<u16> = (0..1000).flat_map(|_| free_ports(2).unwrap()).collect();
         assert!(ports.windows(400).all(|some| !some[1..].contains(&some[0])));
     }

@@ -679,6 +679,17 @@ pub(crate) mod tests {
     }
 
     #[test]
+    fn a_copy_never_gives_out_the_ports_of_its_stopped_original() {
+        let dir = tempfile::tempdir().unwrap();
+        let copy = cluster_with(dir.path(), &[]);
+        std::fs::write(dir.path().join(PROXY_PORTS_FILE), "7500 7501\n").unwrap();
+        assert!(port::claim(7500));
+
+        copy.take_new_ports().unwrap();
+        assert!(!port::claim(7500) && !copy.has_port(7500));
+    }
+
+    #[test]
     fn unknown_keys_in_the_settings_are_refused() {
         let good = settings("file:///x");
         assert!(toml::from_str::<Settings>(&good).is_ok());

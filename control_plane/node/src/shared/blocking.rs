@@ -20,3 +20,20 @@ pub async fn run<T: Send + 'static>(
     }
     outcome.map_err(|error| internal(error.into()))?.map_err(internal)
 }
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    #[test]
+    fn work_that_a_shutdown_cancels_has_not_failed() {
+        let runtime = tokio::runtime::Runtime::new().unwrap();
+        let handle = runtime.handle().clone();
+        drop(runtime);
+
+        let _inside = handle.enter();
+        assert!(run(|| Ok(())).now_or_never().is_none());
+    }
+}
