@@ -94,10 +94,12 @@ fn a_diff_has_the_rows_of_what_has_committed_and_of_what_has_changed_its_meaning
     let prepared = commit(&cluster, "COMMIT PREPARED 'p'");
     assert!(cluster.varve(&["show", &prepared]).contains("a → early"));
     let said = cluster.output(&words("branch diff --rows old main")).stderr;
-    assert_eq!(
-        String::from_utf8_lossy(&said),
-        "varve: left out: the unlogged table public.loose\n"
+    let said = String::from_utf8_lossy(&said);
+    // On a slow machine, there are also lines of progress.
+    let notes = Vec::from_iter(
+        said.lines().filter(|line| line.contains("left out") || line.contains("whole")),
     );
+    assert_eq!(notes, ["varve: left out: the unlogged table public.loose"]);
 
     cluster.sql(
         "main",
