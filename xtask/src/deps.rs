@@ -7,18 +7,17 @@ use anyhow::bail;
 use serde_json::Value;
 
 /// Crates without IO, clock or randomness. They may use each other and the libraries below, nothing
-/// else.
-const CORE: &[&str] =
-    &["types", "pgformat", "redo", "consensus", "pagefs", "keyspace", "planner", "mask"];
-/// Libraries that only compute.
-const PURE_LIBRARIES: &[&str] =
-    &["bytes", "crc32c", "lz4_flex", "serde", "siphasher", "smallvec", "thiserror", "toml", "zstd"];
-/// What the planner may use besides. The catalog's crate also has its stores, but they are async,
-/// and the planner has no runtime. It takes dates from jiff, and `core-clippy.toml` forbids reading
-/// the clock.
-const FOR_PLANNER: &[&str] = &["catalog", "jiff"];
+/// else, so that none of them reaches a runtime or a client through another.
+const CORE: &str = "types values pgformat redo consensus pagefs keyspace catalog planner mask";
+/// Libraries that are used only to compute. `core-clippy.toml` forbids reading jiff's clock.
+const PURE_LIBRARIES: &str = "anyhow bytes clap crc32c hex imbl ipnet jiff lz4_flex \
+    percent-encoding ring serde serde_json siphasher smallvec thiserror toml utoipa zstd";
 /// Processes of their own: they meet in `wire`, not in each other.
-const DRIVERS: &[&str] = &["compute_ctl", "safekeeper", "pageserver", "proxy"];
+const DRIVERS: &str = "compute_ctl safekeeper pageserver proxy";
+
+fn lists(names: &str, name: &str) -> bool {
+    names.split(' ').any(|listed| listed == name)
+}
 
 /// Fails with every dependency that breaks a rule.
 pub fn check(root: &Path) -> anyhow::Result<()> {
@@ -37,12 +36,11 @@ pub fn check(root: &Path) -> anyhow::Result<()> {
             .filter(|dependency| dependency["kind"].is_null())
             .filter_map(|dependency| dependency["name"].as_str());
         for dependency in normal {
-            let is_pure = CORE.contains(&dependency) || PURE_LIBRARIES.contains(&dependency);
-            let is_allowed = is_pure || (name == "planner" && FOR_PLANNER.contains(&dependency));
-            if CORE.contains(&name) && !is_allowed {
+            let is_pure = lists(CORE, dependency) || lists(PURE_LIBRARIES, dependency);
+            if lists(CORE, name) && !is_pure {
                 broken.push(format!("{name} is a core crate and must not depend on {dependency}"));
             }
-            if DRIVERS.contains(&name) && DRIVERS.contains(&dependency) {
+            if lists(DRIVERS, name) && lists(DRIVERS, dependency) {
                 broken.push(format!(
                     "{name} must not depend on {dependency}: drivers meet in libs/wire"
                 ));

@@ -12,11 +12,11 @@ use bytes::Bytes;
 use catalog::backup_changes::ProjectPart;
 use catalog::branch::Branch;
 use catalog::project::Project;
-use catalog::store::{catalog_store, roster_store};
 use catalog::{Catalog, DEFAULT_PROJECT};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use jiff::Timestamp;
 use layers::ManifestCopy;
+use persistence::{catalog_store, roster_store};
 use types::{PageserverId, TenantId, TimelineId};
 
 use crate::envelope;

@@ -15,7 +15,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use anyhow::ensure;
 use types::{NodeId, PageserverId, TenantId};
-use wire::nodes::Node;
+use values::Node;
 
 use crate::roles::pageserver_id;
 

@@ -11,7 +11,7 @@ use std::sync::LazyLock;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use types::{Generation, Lsn, NodeId, PgTimelineId, Term, TimelineId};
-use wire::safekeeper::Boundary;
+use values::Boundary;
 
 use self::preparation::Preparation;
 use crate::branch_name::{self, DEFAULT_PROJECT, MAIN};

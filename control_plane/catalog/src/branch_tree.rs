@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 use types::{Lsn, TimelineId};
-use wire::safekeeper::Ancestor;
+use values::Ancestor;
 
 use crate::branch::{Branch, BranchId, Position, Stage};
 use crate::branch_name;

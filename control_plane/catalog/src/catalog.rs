@@ -5,7 +5,7 @@ use consensus::{Configuration, ConfigurationError, Member};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use types::{Generation, PgTimelineId, TenantId, TimelineId};
-use wire::safekeeper::Boundary;
+use values::Boundary;
 
 use crate::addresses::FIRST_BRANCH_PORT;
 use crate::backup::Backups;
@@ -385,7 +385,7 @@ impl Catalog {
 #[cfg(test)]
 mod tests {
     use types::Lsn;
-    use wire::safekeeper::Ancestor;
+    use values::Ancestor;
 
     use super::*;
     use crate::MAIN;

@@ -6,7 +6,7 @@
 use jiff::Timestamp;
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
-use wire::proxy::Access;
+use values::Access;
 
 use crate::endpoint_options::Size;
 

@@ -6,7 +6,7 @@
 //! neither a guess nor a slip of the finger leads to another endpoint.
 
 use ring::digest::{SHA256, digest};
-use wire::proxy::{ID_PREFIX, REPLICA_SUFFIX};
+use values::{ID_PREFIX, REPLICA_SUFFIX};
 
 use crate::Catalog;
 use crate::branch::BranchId;

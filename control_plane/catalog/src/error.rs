@@ -1,7 +1,6 @@
 //! Why the catalog refuses a change, in the words that users get.
 
-use types::{HasCause as _, Message};
-use wire::http::{ApiError, ErrorCode};
+use values::{ErrorCode, Refusal, RefusalKind};
 
 use crate::{branch_name, project};
 
@@ -234,14 +233,13 @@ impl CatalogError {
     }
 }
 
-impl From<CatalogError> for ApiError {
-    fn from(error: CatalogError) -> ApiError {
+impl Refusal for CatalogError {
+    fn classify(&self) -> (RefusalKind, ErrorCode) {
         use {CatalogError as Error, ErrorCode as Code};
-        let message = &error.to_string();
-        let conflict = |code| ApiError::conflict(code, message.clone());
-        let not_found = |code| ApiError::not_found(code, message.clone());
-        let bad_request = |code| ApiError::bad_request(code, message.clone());
-        match error {
+        let conflict = |code| (RefusalKind::Conflict, code);
+        let not_found = |code| (RefusalKind::NotFound, code);
+        let bad_request = |code| (RefusalKind::BadRequest, code);
+        match self {
             Error::NoBranch(_) | Error::ProjectAsBranch(_) => not_found(Code::BranchNotFound),
             Error::NoSnapshot(_) => not_found(Code::SnapshotNotFound),
             Error::IsSnapshot(_) | Error::SnapshotExists(_) | Error::TooManySnapshots(_) => {
@@ -278,28 +276,5 @@ impl From<CatalogError> for ApiError {
             Error::MainHasWork { .. } => conflict(Code::MainHasWork),
             Error::FirstProject => conflict(Code::ProjectIsFirst),
         }
-    }
-}
-
-/// The message of any error of the control plane, with the cause that some part of it knows.
-pub fn message_of(error: &anyhow::Error) -> Message {
-    let kinds = [ApiError::cause_in, bucket::BucketError::cause_in];
-    Message { text: format!("{error:#}"), cause: kinds.iter().find_map(|find| find(&**error)) }
-}
-
-#[cfg(test)]
-mod tests {
-    use wire::http::ErrorBody;
-
-    use super::*;
-
-    #[test]
-    fn an_answer_has_the_hint_of_its_cause_or_else_of_its_code() {
-        let mut error = ApiError::from(CatalogError::NoProject("shop".into()));
-        assert_eq!(ErrorBody::from(error.clone()).hint.unwrap(), "'varve project list' shows all");
-
-        let [code, message, hint] = ["store-full", "it is full", "make room"].map(String::from);
-        error.cause = Some(Box::new(types::Cause { code, message, hint }));
-        assert_eq!(ErrorBody::from(error).hint.unwrap(), "make room");
     }
 }

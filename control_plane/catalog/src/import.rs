@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use types::{Lsn, PgTimelineId, TimelineId};
-use wire::safekeeper::Ancestor;
+use values::Ancestor;
 
 /// The format of a catalog that has had an imported project. Earlier versions would start a primary
 /// on a followed timeline.

@@ -11,7 +11,7 @@
 
 use jiff::Timestamp;
 use types::{Lsn, PgTimelineId, TimelineId};
-use wire::safekeeper::{Ancestor, Boundary};
+use values::{Ancestor, Boundary};
 
 use crate::branch::{Branch, Stage};
 use crate::import::{Consistent, FORMAT_WITH_IMPORTS, Import, LOST_BY_FAILOVER, Source};

@@ -1,6 +1,7 @@
 //! What a cluster should be: its projects and branches, the members of its quorum, and its nodes.
 //!
-//! The [`Catalog`] and the [`Roster`](roster::Roster) are plain values. Only [`store`] does IO.
+//! The [`Catalog`] and the [`Roster`](roster::Roster) are plain values. The crate
+//! `persistence` keeps them in the object store.
 
 // From the bottom up: a module uses only those in its own paragraph and above it.
 pub mod backup;
@@ -24,7 +25,7 @@ pub mod branch_tree;
 mod catalog;
 pub mod endpoint_id;
 mod import_changes;
-mod invariants;
+pub mod invariants;
 mod operation_changes;
 pub mod placement;
 mod project_changes;
@@ -37,11 +38,9 @@ pub mod settings;
 pub mod snapshot;
 mod upgrade;
 
-pub mod store;
-
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 
 pub use branch_name::{DEFAULT_PROJECT, MAIN};
 pub use catalog::{Catalog, FORMAT_WITH_PROJECTS};
-pub use error::{CatalogError, message_of};
+pub use error::CatalogError;

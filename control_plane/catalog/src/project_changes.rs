@@ -10,7 +10,7 @@
 
 use jiff::Timestamp;
 use types::{PageserverId, PgTimelineId, TimelineId};
-use wire::safekeeper::Boundary;
+use values::Boundary;
 
 use crate::branch::{Branch, BranchId, Password, Stage};
 use crate::branch_name::{self, DEFAULT_PROJECT};

@@ -88,7 +88,7 @@ impl Catalog {
 
 #[cfg(test)]
 mod tests {
-    use wire::safekeeper::Boundary;
+    use values::Boundary;
 
     use super::*;
     use crate::testing::{add_project_on, catalog};

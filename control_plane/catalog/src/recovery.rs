@@ -7,7 +7,7 @@
 use consensus::{Configuration, ConfigurationError, Member};
 use jiff::Timestamp;
 use types::{Generation, Lsn, Term, TimelineId};
-use wire::safekeeper::Boundary;
+use values::Boundary;
 
 use crate::branch::preparation::{Descent, Point, Preparation, Purpose};
 use crate::branch::{Branch, BranchId, Placement, Recovery, Stage};

@@ -17,8 +17,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use types::{Lsn, TimelineId};
-use wire::compute::StoredPassword;
-use wire::safekeeper::Boundary;
+use values::{Boundary, StoredPassword};
 
 use crate::branch::preparation::passwords::PasswordReset;
 use crate::branch::{Branch, Placement, Stage};

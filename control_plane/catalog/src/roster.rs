@@ -5,9 +5,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, bail, ensure};
-use relay::{Peer, PublicKey};
 use serde::{Deserialize, Serialize};
 use types::{NodeId, PageserverId, TenantId};
+use values::{Peer, PublicKey};
 
 use crate::addresses::{self, FIRST_BRANCH_PORT, NODE_PORT, PORTS_PER_NODE};
 use crate::feature_level::{FeatureLevel, RecordedLevel};

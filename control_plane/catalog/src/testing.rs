@@ -5,7 +5,7 @@ use clap::ValueEnum as _;
 use consensus::Configuration;
 use jiff::Timestamp;
 use types::{Generation, Lsn, Major, NodeId, PageserverId, PgTimelineId, TenantId, TimelineId};
-use wire::safekeeper::Boundary;
+use values::Boundary;
 
 use crate::CatalogError;
 use crate::branch::Password;

@@ -158,7 +158,7 @@ mod tests {
     use serde::de::DeserializeOwned;
     use serde_json::{Value, json};
     use types::{Lsn, TimelineId};
-    use wire::safekeeper::Boundary;
+    use values::Boundary;
 
     use super::*;
     use crate::DEFAULT_PROJECT;

@@ -7,13 +7,12 @@
 use std::io::Write as _;
 use std::time::Duration;
 
+use catalog::roster::Roster;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout_at};
-
-use crate::roster::Roster;
 
 /// Between two listings of the roster by the node in control, for commands that could not call any
 /// node. Those of earlier versions never do, and wait 30 seconds for new keys.

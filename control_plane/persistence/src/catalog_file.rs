@@ -20,18 +20,17 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use catalog::Catalog;
+use catalog::branch::{Branch, BranchId, Stage};
+use catalog::branch_tree::BranchTree;
+use catalog::project::{Project, Projects};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use types::TimelineId;
 
-use crate::branch::{Branch, BranchId, Stage};
-use crate::branch_tree::BranchTree;
-use crate::catalog::Catalog;
-use crate::project::{Project, Projects};
-
 /// The newest format that this program understands.
-pub const FORMAT: u64 = crate::backup::FORMAT_WITH_BACKUPS;
+pub const FORMAT: u64 = catalog::backup::FORMAT_WITH_BACKUPS;
 /// The format for as long as some timeline waits for its recovery. Earlier versions would give that
 /// timeline an empty log.
 const FORMAT_WITH_RECOVERIES: u64 = 8;
@@ -437,12 +436,12 @@ impl Unknown {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use crate::catalog::FORMAT_WITH_PROJECTS;
+    use catalog::FORMAT_WITH_PROJECTS;
     use serde_json::json;
 
     use super::*;
-    use crate::branch::Retention;
-    use crate::testing::{add_draft, add_project, catalog};
+    use catalog::branch::Retention;
+    use catalog::testing::{add_draft, add_project, catalog};
 
     /// As the first release wrote it.
     pub const FIRST: &str = r#"{
@@ -619,10 +618,10 @@ pub(crate) mod tests {
 
     #[test]
     fn earlier_versions_are_kept_out_only_while_a_timeline_awaits_its_recovery() {
-        use crate::branch::Recovery::{BeganAgain, Due, LeftBehind};
+        use catalog::branch::Recovery::{BeganAgain, Due, LeftBehind};
         let needs_new_format = |recovery| {
             let mut catalog = catalog();
-            let id = catalog.branch(crate::MAIN).unwrap().timeline_id;
+            let id = catalog.branch(catalog::MAIN).unwrap().timeline_id;
             catalog.branches.change(id, |main| main.recovery = Some(recovery));
             CatalogFile::write(None, catalog).0.format == FORMAT_WITH_RECOVERIES
         };

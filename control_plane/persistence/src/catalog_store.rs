@@ -59,6 +59,8 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use bucket::{Bucket, BucketError};
 use bytes::Bytes;
+use catalog::branch::{Branch, Stage};
+use catalog::{Catalog, invariants};
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use parking_lot::MutexGuard;
@@ -66,10 +68,8 @@ use tokio::sync::{Mutex, RwLock, watch};
 use types::{HasCause as _, Message, TenantId, TimelineId};
 use wire::http::{ApiError, ErrorCode};
 
-use crate::branch::{Branch, Stage};
-use crate::catalog::Catalog;
-use crate::store::catalog_file::{CatalogFile, CatalogFileError, Object};
-use crate::{invariants, message_of};
+use crate::catalog_file::{CatalogFile, CatalogFileError, Object};
+use crate::message_of;
 
 /// How often a change is retried because other writers were faster, before its caller gets an
 /// error.

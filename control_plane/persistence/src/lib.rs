@@ -4,7 +4,10 @@
 pub mod announcing;
 pub mod catalog_file;
 pub mod catalog_store;
+mod error;
 pub mod roster_store;
+
+pub use error::message_of;
 
 /// Compares the bytes of an object with its checksum. The error says what is wrong.
 type Check = fn(&[u8]) -> Result<(), String>;

@@ -23,11 +23,11 @@ use std::sync::Arc;
 use anyhow::{Context as _, bail, ensure};
 use bucket::{Bucket, BucketError};
 use bytes::Bytes;
+use catalog::roster::Roster;
 use tokio::sync::{Mutex, watch};
 use types::TenantId;
 
-use crate::roster::Roster;
-use crate::store::announcing::announce;
+use crate::announcing::announce;
 
 /// The copy, below a node's directory.
 pub const COPY_FILE: &str = "roster";
@@ -355,7 +355,7 @@ impl RosterStore {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{new_node, roster_of};
+    use catalog::testing::{new_node, roster_of};
 
     async fn bucket_with_cluster(dir: &Path) -> Arc<dyn Bucket> {
         let bucket = bucket::open(dir.to_str().unwrap()).await.unwrap();

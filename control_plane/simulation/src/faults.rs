@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use catalog::store::catalog_store::CatalogStore;
-use catalog::store::roster_store::RosterStore;
+use persistence::catalog_store::CatalogStore;
+use persistence::roster_store::RosterStore;
 use rand::RngExt as _;
 use rand::seq::{IndexedRandom as _, IteratorRandom as _};
 use types::NodeId;

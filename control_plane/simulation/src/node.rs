@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use catalog::roster::NodeRole;
-use catalog::store::catalog_store::CatalogStore;
-use catalog::store::roster_store::RosterStore;
+use persistence::catalog_store::CatalogStore;
+use persistence::roster_store::RosterStore;
 use planner::host::duties::PageserverMode;
 use planner::host::{duties, health, omissions};
 use planner::observed::heartbeat::SILENCE_MAX;

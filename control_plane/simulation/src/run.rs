@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use catalog::roster::Roster;
-use catalog::store::catalog_store::CatalogStore;
-use catalog::store::roster_store::RosterStore;
+use persistence::catalog_store::CatalogStore;
+use persistence::roster_store::RosterStore;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
 use rand::{RngExt as _, SeedableRng as _};

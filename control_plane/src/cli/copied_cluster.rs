@@ -17,7 +17,6 @@ use anyhow::ensure;
 use catalog::Catalog;
 use catalog::operation::Operation;
 use catalog::roles::CONTROL_PLANE;
-use catalog::store::catalog_store::CatalogStore;
 use control::backups::hold::{Resume, Resumed};
 use indicatif::ProgressBar;
 use jiff::Timestamp;
@@ -25,6 +24,7 @@ use node::directory::cluster::Cluster;
 use node::directory::networks::ListenAddress;
 use node::directory::settings::{self, Settings};
 use node::processes::{Process, Processes};
+use persistence::catalog_store::CatalogStore;
 use wire::http::ApiError;
 
 use crate::cli::backup_restore::choose_ports;

@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 
 use anyhow::{bail, ensure};
 use catalog::roles::{CONTROL_PLANE, EndpointKind, Role};
-use catalog::store::roster_store;
 use clap::Args;
 use compute_ctl::Follow;
 use control::status::ClusterStatus;
@@ -15,6 +14,7 @@ use node::peers::joining::PLACE_FILE;
 use node::processes::{CLUSTER, Process, Processes};
 use node::supervisor::workers::WorkerDir;
 use node::supervisor::{cluster_deletion, computes, process_start};
+use persistence::roster_store;
 use serde_json::json;
 use tokio::time::timeout;
 use wire::problems::ProblemCode;

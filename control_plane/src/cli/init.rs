@@ -4,10 +4,10 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use catalog::roster::{Roster, SAFEKEEPERS_MIN};
-use catalog::store::roster_store::RosterStore;
 use clap::Args;
 use node::directory::cluster::object_store_url;
 use node::directory::password::{self, PasswordKey};
+use persistence::roster_store::RosterStore;
 use serde_json::json;
 use types::TenantId;
 use wire::pageserver::HISTORY_SECONDS_DEFAULT;

@@ -20,7 +20,6 @@ use anyhow::{Context as _, bail, ensure};
 use bucket::Bucket;
 use catalog::roles::CONTROL_PLANE;
 use catalog::roster::{NewNode, NodeEntry, NodeRole, Roster};
-use catalog::store::roster_store::{self, COPY_FILE, RosterStore};
 use clap::{Args, ValueEnum as _};
 use node::directory::cluster::object_store_url;
 use node::directory::config::{NodeConfig, ticket_hash};
@@ -29,6 +28,7 @@ use node::directory::private_files::{sync_dir, write_private};
 use node::directory::settings;
 use node::peers::joining;
 use node::processes::Processes;
+use persistence::roster_store::{self, COPY_FILE, RosterStore};
 use serde::Serialize;
 use wire::text_file::Toml;
 

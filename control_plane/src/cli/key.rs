@@ -7,14 +7,14 @@ use anyhow::ensure;
 use catalog::branch::Branch;
 use catalog::roles::CONTROL_PLANE;
 use catalog::roster::Roster;
-use catalog::store::catalog_store::CatalogStore;
-use catalog::store::roster_store::RosterStore;
 use clap::{Args, Subcommand, ValueEnum};
 use node::directory::cluster::Cluster;
 use node::peers::joining::Joined;
 use node::peers::{founding, signing_keys};
 use node::processes::Processes;
 use node::supervisor::tokens;
+use persistence::catalog_store::CatalogStore;
+use persistence::roster_store::RosterStore;
 use serde_json::json;
 use wire::auth::Scope;
 

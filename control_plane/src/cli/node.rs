@@ -13,8 +13,6 @@ use catalog::branch::Branch;
 use catalog::roles::pageserver_id;
 use catalog::roster::{NewNode, NodeRole, NodeState};
 use catalog::roster::{NodeEntry, Roster};
-use catalog::store::catalog_store::CatalogStore;
-use catalog::store::roster_store::RosterStore;
 use clap::{Args, Subcommand, ValueEnum as _};
 use control::status::nodes::NodeInfo;
 use indicatif::ProgressBar;
@@ -22,6 +20,8 @@ use node::directory::cluster::{Cluster, object_store_url};
 use node::directory::config::ticket_hash;
 use node::processes::Processes;
 use node::processes::api_client::ApiClient;
+use persistence::catalog_store::CatalogStore;
+use persistence::roster_store::RosterStore;
 use types::NodeId;
 
 use crate::cli::join::{Join, NodeFile};

@@ -12,7 +12,6 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail, ensure};
 use catalog::addresses::socket_service;
 use catalog::roles::EndpointKind;
-use catalog::store::roster_store;
 use catalog::{DEFAULT_PROJECT, branch_name};
 use clap::Args;
 use control::endpoints::Login;
@@ -22,6 +21,7 @@ use node::directory::cluster::Cluster;
 use node::directory::settings::postgres_for;
 use node::peers::joining::NODE_KEY_FILE;
 use node::processes::Processes;
+use persistence::roster_store;
 use relay::{Identity, Peer, Relay, Routes, Target};
 use wire::client::{ask_for_tls, connect_unix};
 

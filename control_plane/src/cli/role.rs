@@ -7,7 +7,6 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, anyhow, ensure};
 use catalog::roles::{CONTROL_PLANE, Role};
-use catalog::store::catalog_store;
 use clap::{Args, Subcommand};
 use control::{agent, api};
 use node::directory::cluster::{Cluster, LOG_FILE, SOCKETS_DIR};
@@ -17,6 +16,7 @@ use node::processes::{
     CLUSTER, ProcessRecord, Processes, Registration, background, control_plane_process, own_files,
     role_log,
 };
+use persistence::catalog_store;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde::de::DeserializeOwned;
 use tokio::signal::unix::{SignalKind, signal};
@@ -233,7 +233,7 @@ impl RoleArguments {
         let record =
             self.record(Role::Pageserver, &config.listen_pg, &config.listen_http, &config.data_dir);
         let checks = pageserver::CatalogChecks {
-            folders: catalog::store::CHECKED_FOLDERS,
+            folders: persistence::CHECKED_FOLDERS,
             read: |bucket, tenant_id| Box::pin(catalog_store::stored_branches(bucket, tenant_id)),
         };
         self.run(record, config.token_file.clone(), |shutdown| {

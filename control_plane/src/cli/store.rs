@@ -16,8 +16,6 @@ use std::process::ExitCode;
 use anyhow::{Context as _, ensure};
 use bucket::{Bucket, BucketError};
 use catalog::roles::CONTROL_PLANE;
-use catalog::store::catalog_store::CatalogStore;
-use catalog::store::roster_store;
 use clap::Subcommand;
 use futures::{StreamExt as _, TryStreamExt as _};
 use indicatif::{BinaryBytes, ProgressBar, ProgressStyle};
@@ -25,6 +23,8 @@ use node::directory::cluster::{Cluster, MOVING_FILE, object_store_url};
 use node::directory::private_files::{make_private_dir, write_private};
 use node::directory::settings;
 use node::processes::{CLUSTER, Processes};
+use persistence::catalog_store::CatalogStore;
+use persistence::roster_store;
 use serde_json::json;
 
 use crate::cli::copied_cluster::Occasion;

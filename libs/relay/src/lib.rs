@@ -45,8 +45,8 @@ use wire::tcp::make_relayed;
 use wire::tls::TlsStream;
 
 pub use incoming::{Handler, OwnServices};
-pub use routes::{Peer, Route, Routes, Target};
-pub use wire::tls::{Identity, PublicKey};
+pub use routes::{Route, Routes, Target};
+pub use wire::tls::{Identity, Peer, PublicKey};
 
 /// Longest that connecting to another node may take, and that a caller may take to show its key and
 /// name a service.

@@ -4,16 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use wire::proxy::Destination;
-use wire::tls::PublicKey;
-
-/// Another node.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Peer {
-    /// `host:port` at which it takes the connections of nodes.
-    pub address: String,
-    /// The key that it must show.
-    pub key: PublicKey,
-}
+use wire::tls::{Peer, PublicKey};
 
 /// Where a service listens.
 #[derive(Clone, Debug, PartialEq, Eq)]

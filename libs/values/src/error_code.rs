@@ -3,7 +3,7 @@
 
 macro_rules! error_codes {
     ($($(#[$doc:meta])* $name:ident = $code:literal $(=> $hint:expr)?,)*) => {
-        /// The kind of an [`ApiError`](crate::http::ApiError).
+        /// The kind of an error of a management API.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum ErrorCode {
             $($(#[$doc])* $name,)*

@@ -6,6 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use types::{Generation, Lsn, Term, TimelineId};
 use utoipa::ToSchema;
+pub use values::{SqlStep, StoredPassword};
 
 use crate::cache::CacheStatus;
 use crate::problems::Problem;
@@ -92,20 +93,6 @@ pub struct Status {
     /// Problems that need an operator's attention, each with the next step.
     #[serde(default)]
     pub problems: Vec<Problem>,
-}
-
-/// A role's password as `pg_authid` has it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StoredPassword {
-    /// The column `rolpassword`.
-    pub verifier: String,
-    /// When it expires, in seconds since 1970.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub valid_until: Option<i64>,
-    /// Only somebody with a superuser's rights can have chosen it. Any other password is never
-    /// given to a role that has rights which the project's owner lacks.
-    #[serde(default)]
-    pub is_trusted: bool,
 }
 
 /// A replication slot that could not be kept, and that its consumer will not find.
@@ -226,17 +213,6 @@ pub struct Reload {
 pub struct WarmingRequest {
     /// Whether to begin fetching all pages, unless that is under way.
     pub begin: bool,
-}
-
-/// A step of a branch's preparation that consists of SQL.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SqlStep {
-    /// One transaction a line. A superuser runs them in each database, perhaps more than once.
-    pub sql: String,
-    /// The sentence that says in the data that this step is done.
-    pub mark: String,
-    /// Completes the sentence "The branch does not start, because …".
-    pub failure: String,
 }
 
 /// Body of `POST /v1/pooler/close`: which of its sessions the pooler is to close. Its clients stay

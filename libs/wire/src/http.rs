@@ -5,7 +5,6 @@
 //! a request, the answer is an [`ErrorBody`].
 
 use axum::Router;
-use axum::extract::rejection::{JsonRejection, PathRejection, QueryRejection};
 use axum::extract::{FromRequest, FromRequestParts, Request, State};
 use axum::http::request::Parts;
 use axum::http::{Method, StatusCode, Uri, header};
@@ -19,9 +18,10 @@ use utoipa::openapi::path::{Parameter, ParameterBuilder, ParameterIn, PathItem};
 use utoipa::openapi::schema::{ObjectBuilder, Type};
 use utoipa::openapi::security::{HttpAuthScheme, HttpBuilder, SecurityRequirement, SecurityScheme};
 use utoipa::openapi::{ContentBuilder, Ref, RefOr, Required, ResponseBuilder};
+pub use values::ErrorCode;
+use values::{Refusal, RefusalKind};
 
 use crate::auth::{AuthError, Claims, Verifier};
-pub use crate::error_code::ErrorCode;
 use crate::http_server::{Caller, REQUEST_TIMEOUT};
 use crate::routing::get;
 
@@ -118,6 +118,18 @@ impl From<AuthError> for ApiError {
     }
 }
 
+impl<E: Refusal> From<E> for ApiError {
+    fn from(error: E) -> ApiError {
+        let (kind, code) = error.classify();
+        let status = match kind {
+            RefusalKind::BadRequest => StatusCode::BAD_REQUEST,
+            RefusalKind::NotFound => StatusCode::NOT_FOUND,
+            RefusalKind::Conflict => StatusCode::CONFLICT,
+        };
+        ApiError::new(status, code, error.to_string())
+    }
+}
+
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         (self.status, Json(ErrorBody::from(self))).into_response()
@@ -133,7 +145,8 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Json<T> {
 
     async fn from_request(request: Request, _: &S) -> Result<Self, ApiError> {
         // Let axum parse the object a second time, because its errors name the field.
-        Ok(Json(axum::Json::from_bytes(read_object(request).await?.as_bytes())?.0))
+        let json = axum::Json::from_bytes(read_object(request).await?.as_bytes());
+        Ok(Json(json.map_err(|error| malformed(error.body_text()))?.0))
     }
 }
 
@@ -154,7 +167,8 @@ fn read_object(request: Request) -> BoxFuture<'static, Result<String, ApiError>>
                 message,
             ));
         };
-        Ok(serde_json::Value::Object(read?.0).to_string())
+        Ok(serde_json::Value::Object(read.map_err(|error| malformed(error.body_text()))?.0)
+            .to_string())
     })
 }
 
@@ -172,7 +186,8 @@ impl<T: DeserializeOwned + Send, S: Send + Sync> FromRequestParts<S> for Path<T>
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
-        Ok(Path(axum::extract::Path::from_request_parts(parts, &()).await?.0))
+        let path = axum::extract::Path::from_request_parts(parts, &()).await;
+        Ok(Path(path.map_err(|error| malformed(error.body_text()))?.0))
     }
 }
 
@@ -184,26 +199,13 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for Query<T> {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
-        Ok(Query(axum::extract::Query::try_from_uri(&parts.uri)?.0))
+        let query = axum::extract::Query::try_from_uri(&parts.uri);
+        Ok(Query(query.map_err(|error| malformed(error.body_text()))?.0))
     }
 }
 
-impl From<JsonRejection> for ApiError {
-    fn from(rejection: JsonRejection) -> ApiError {
-        ApiError::bad_request(ErrorCode::RequestMalformed, rejection.body_text())
-    }
-}
-
-impl From<PathRejection> for ApiError {
-    fn from(rejection: PathRejection) -> ApiError {
-        ApiError::bad_request(ErrorCode::RequestMalformed, rejection.body_text())
-    }
-}
-
-impl From<QueryRejection> for ApiError {
-    fn from(rejection: QueryRejection) -> ApiError {
-        ApiError::bad_request(ErrorCode::RequestMalformed, rejection.body_text())
-    }
+fn malformed(reason: String) -> ApiError {
+    ApiError::bad_request(ErrorCode::RequestMalformed, reason)
 }
 
 /// Carries `work` through even if the client that asked for it goes away in the middle.

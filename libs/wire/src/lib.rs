@@ -14,7 +14,6 @@ pub mod client;
 pub mod compute;
 pub mod direct;
 pub mod durable_file;
-mod error_code;
 pub mod frame;
 pub mod http;
 pub mod http_server;

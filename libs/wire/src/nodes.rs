@@ -18,19 +18,9 @@ use parking_lot::Mutex;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use types::NodeId;
+pub use values::Node;
 
 use crate::text_file::{Toml, good_copy};
-
-/// Where one safekeeper listens.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Node {
-    /// The safekeeper's number.
-    pub node_id: NodeId,
-    /// `host:port`, Postgres protocol.
-    pub listen_pg: String,
-    /// `host:port`, management API.
-    pub listen_http: String,
-}
 
 #[derive(Serialize, Deserialize)]
 struct Content {

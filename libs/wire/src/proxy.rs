@@ -11,6 +11,7 @@ pub use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use types::NodeId;
 use utoipa::ToSchema;
+pub use values::{Access, ID_PREFIX, REPLICA_SUFFIX};
 
 use crate::problems::Problem;
 
@@ -23,10 +24,6 @@ pub const PROXY_INNER: &str = "proxy.pg";
 
 /// Where a proxy takes the clients that its node has accepted at an endpoint's own port.
 pub const PROXY_PORTS: &str = "proxy-ports.pg";
-/// What every endpoint's id begins with.
-pub const ID_PREFIX: &str = "ep-";
-/// What the id of a branch's first read replica ends with. The others add their number.
-pub const REPLICA_SUFFIX: &str = "-ro";
 /// What the id ends with that stands for any read replica of a branch.
 pub const ANY_REPLICA_SUFFIX: &str = "-replicas";
 /// What follows an id to ask for the pooler.
@@ -76,27 +73,6 @@ pub struct Certificate {
     pub chain: String,
     /// The secret key.
     pub key: String,
-}
-
-/// Which clients a project takes through the proxy.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Access {
-    /// Their addresses; any if this is empty.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub allowed_addresses: Vec<IpNet>,
-    /// Only those that use TLS.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub requires_tls: bool,
-}
-
-impl Access {
-    /// Whether a client may come from `address`.
-    pub fn allows(&self, address: IpAddr) -> bool {
-        let allowed = &self.allowed_addresses;
-        let address = address.to_canonical();
-        allowed.is_empty() || allowed.iter().any(|network| network.contains(&address))
-    }
 }
 
 /// An address or a network as people type it: `10.0.0.7`, `10.0.0.0/8`.

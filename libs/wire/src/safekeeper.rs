@@ -7,6 +7,7 @@ use consensus::{Configuration, Member, PeerState, Report, Standing};
 use serde::{Deserialize, Serialize};
 use types::{Generation, Incarnation, Lsn, Major, NodeId, PgTimelineId, Term, TimelineId};
 use utoipa::ToSchema;
+pub use values::{Ancestor, Boundary};
 
 use crate::pageserver::Applied;
 use crate::problems::Problem;
@@ -199,19 +200,6 @@ pub struct ForgetTombstones {
     pub replaces: u64,
 }
 
-/// A part of a branch's past that another Postgres timeline holds: a line of Postgres's timeline
-/// history file.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub struct Ancestor {
-    /// Postgres's number of the older timeline.
-    #[schema(value_type = u32)]
-    pub pg_timeline_id: PgTimelineId,
-    /// Where the next timeline left it.
-    #[schema(value_type = String)]
-    pub lsn: Lsn,
-}
-
 /// Body of `PUT /v1/timelines/{id}/membership`: a change of the quorum that the catalog has
 /// decided.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
@@ -245,17 +233,6 @@ pub struct LostTimeline {
     /// and the timeline is made from those. Otherwise such a copy makes the request fail.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub replaces_lagging_copy: bool,
-}
-
-/// `GET /v1/timelines/{id}/boundary`: a position between two WAL records, where a branch can begin.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Boundary {
-    /// The position.
-    #[schema(value_type = String)]
-    pub lsn: Lsn,
-    /// Start of the record that ends there.
-    #[schema(value_type = String)]
-    pub prev_record_lsn: Lsn,
 }
 
 /// For how long a [`Lease`] holds. A new leader waits this long at most for its votes.

@@ -12,7 +12,6 @@ use std::sync::{Arc, LazyLock};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use ring::signature::Ed25519KeyPair;
-use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::rustls::client::danger::{
     HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier,
@@ -29,6 +28,7 @@ use tokio_rustls::rustls::{
     SignatureScheme,
 };
 use tokio_rustls::{TlsAcceptor, TlsConnector};
+pub use values::{Peer, PublicKey};
 
 pub use tokio_rustls::TlsStream;
 
@@ -45,14 +45,8 @@ pub static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
     Arc::new(provider)
 });
 
-/// What others know a node or a role by: its SubjectPublicKeyInfo in base64.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct PublicKey(pub(crate) String);
-
-impl PublicKey {
-    fn of(der: &[u8]) -> PublicKey {
-        PublicKey(BASE64.encode(der))
-    }
+fn public_key_of(der: &[u8]) -> PublicKey {
+    PublicKey(BASE64.encode(der))
 }
 
 /// The own key of a node or a role.
@@ -79,7 +73,7 @@ impl Identity {
             key.public_key().ok_or_else(|| io::Error::other("it has no public half"))?.to_vec();
 
         Ok(Identity {
-            public_key: PublicKey::of(&public),
+            public_key: public_key_of(&public),
             key: Arc::new(CertifiedKey::new(vec![public.into()], key)),
         })
     }
@@ -116,7 +110,7 @@ impl Identity {
 
         let stream = TlsAcceptor::from(Arc::new(config)).accept(stream).await?;
         let shown = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-        let key = PublicKey::of(shown.ok_or_else(|| io::Error::other("the caller shows no key"))?);
+        let key = public_key_of(shown.ok_or_else(|| io::Error::other("the caller shows no key"))?);
         Ok((stream.into(), key))
     }
 
@@ -176,7 +170,7 @@ type Signed = Result<HandshakeSignatureValid, Error>;
 
 impl Pins {
     fn check_key(&self, key: &CertificateDer<'_>) -> Result<(), Error> {
-        if self.0.contains(&PublicKey::of(key)) {
+        if self.0.contains(&public_key_of(key)) {
             Ok(())
         } else {
             Err(Error::General("its key is not the registered one".into()))

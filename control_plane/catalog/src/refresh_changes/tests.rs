@@ -1,5 +1,5 @@
 use types::PgTimelineId;
-use wire::safekeeper::Ancestor;
+use values::Ancestor;
 
 use super::*;
 use crate::operation::Failure;

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use catalog::Catalog;
 use catalog::roles::Role;
-use catalog::store::catalog_file::{CatalogFile, Object};
+use persistence::catalog_file::{CatalogFile, Object};
 use planner::host::duties;
 use planner::observed::view::View;
 use tokio::time::{Instant, sleep};

@@ -121,7 +121,7 @@ async fn read_and_report(state: &SharedState, view: &View, what: Read) -> bool {
     match &outcome {
         Ok(()) => node.problems.clear(ProblemCode::StoreAway, ""),
         Err(error) => {
-            if node.problems.set(ProblemCode::StoreAway, "", catalog::message_of(error)) {
+            if node.problems.set(ProblemCode::StoreAway, "", persistence::message_of(error)) {
                 tracing::warn!("nothing can be started on this node or moved to it: {error:#}");
             }
         }
@@ -167,7 +167,7 @@ async fn read_everything(state: &SharedState) -> Result<(), ApiError> {
     state.catalog.refresh().await?;
 
     let unavailable =
-        |error| ApiError::unavailable(ErrorCode::ObjectStore, catalog::message_of(&error));
+        |error| ApiError::unavailable(ErrorCode::ObjectStore, persistence::message_of(&error));
     if state.node.entry.safekeepers.is_some() {
         founding::register(&state.cluster, &state.node).await.map_err(unavailable)?;
         founding::take_over(state).await.map_err(unavailable)?;

@@ -21,7 +21,7 @@ use anyhow::{Context as _, ensure};
 use bucket::{Bucket, BucketError};
 use catalog::addresses::{NODE_PORT, with_port};
 use catalog::roster::{NodeEntry, NodeRole, Roster};
-use catalog::store::roster_store::{self, RosterStore};
+use persistence::roster_store::{self, RosterStore};
 use relay::{Identity, Relay};
 use safekeeper::{Registration, Verdict};
 use tokio::net::{TcpListener, lookup_host};

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use catalog::store::announcing::ROSTER_INTERVAL;
+use persistence::announcing::ROSTER_INTERVAL;
 use tokio::time::Instant;
 
 /// Least time between two reads that no newer version has asked for, and so the interval while

@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail, ensure};
 use catalog::roles::{CONTROL_PLANE, Role};
 use catalog::roster::SAFEKEEPERS_MIN;
-use catalog::store::roster_store;
 use jiff::Timestamp;
+use persistence::roster_store;
 use planner::host::health::{HUNG, PROBE_INTERVAL};
 use planner::host::restarts::{self, CHECK_INTERVAL, Decision, ERROR_DELAY};
 

@@ -6,7 +6,7 @@ use wire::http::ApiError;
 
 /// The API's answer when the request was valid but the server failed.
 pub fn internal(error: anyhow::Error) -> ApiError {
-    ApiError::internal(catalog::message_of(&error))
+    ApiError::internal(persistence::message_of(&error))
 }
 
 /// Runs `work`, to its end even if the caller is cancelled.

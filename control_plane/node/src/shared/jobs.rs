@@ -155,7 +155,7 @@ impl Job<'_> {
     }
 
     async fn end_round(&mut self, outcome: anyhow::Result<()>, wake_up: impl Future) {
-        let error = outcome.err().map(|error| catalog::message_of(&error));
+        let error = outcome.err().map(|error| persistence::message_of(&error));
         self.change(|record| {
             let since = record.failure.take().map(|(_, since)| since);
             if let (Some(error), None) = (&error, since) {

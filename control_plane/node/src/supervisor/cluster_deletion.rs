@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use catalog::roles::{self, EndpointKind};
-use catalog::store::roster_store;
+use persistence::roster_store;
 
 use crate::directory::abilities;
 use crate::directory::cluster::{

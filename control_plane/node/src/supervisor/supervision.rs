@@ -107,7 +107,7 @@ impl Supervisor {
 
         match storage_roles::start(&self.state, &role)
             .await
-            .map_err(|error| catalog::message_of(&error))
+            .map_err(|error| persistence::message_of(&error))
         {
             Ok(()) => self.state.problems.clear(ProblemCode::StartFailed, &id),
             Err(reason) => {

@@ -1,7 +1,7 @@
 //! Says in a few words what a change of the catalog does. No IO.
 
-use crate::branch::Branch;
-use crate::catalog::Catalog;
+use catalog::Catalog;
+use catalog::branch::Branch;
 
 /// Most branches that are named.
 const NAMED_MAX: usize = 3;
@@ -64,7 +64,7 @@ mod tests {
     use types::TimelineId;
 
     use super::*;
-    use crate::testing::{add_draft, catalog};
+    use catalog::testing::{add_draft, catalog};
 
     #[test]
     fn a_change_is_named_as_its_user_asked_for_it() {

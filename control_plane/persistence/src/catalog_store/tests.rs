@@ -1,9 +1,9 @@
 //! The catalog in a folder, with several writers and lost answers.
 
 use super::*;
-use crate::store::catalog_file::EDITS_MIN;
-use crate::store::catalog_file::tests::FIRST;
-use crate::testing::{add_project, catalog};
+use crate::catalog_file::EDITS_MIN;
+use crate::catalog_file::tests::FIRST;
+use catalog::testing::{add_project, catalog};
 
 const TENANT: TenantId = TenantId([7; 16]);
 

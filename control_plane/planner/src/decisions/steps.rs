@@ -54,7 +54,7 @@ pub fn due(catalog: &Catalog) -> Vec<(TimelineId, Step)> {
 #[cfg(test)]
 mod tests {
     use types::Lsn;
-    use wire::safekeeper::Boundary;
+    use values::Boundary;
 
     use catalog::testing::{add_draft, catalog};
 

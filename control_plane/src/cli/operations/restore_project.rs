@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use backup::{Access, Backup, BackupError, Progress, Repository};
-use catalog::store::catalog_store::CatalogStore;
 use catalog::{MAIN, branch_name};
 use clap::Args;
 use control::api::BranchLsn;
 use control::backups::project::{Plan, RestoreProject};
+use persistence::catalog_store::CatalogStore;
 use serde::{Deserialize, Serialize};
 use types::TimelineId;
 

@@ -3,7 +3,7 @@
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use types::Lsn;
-use wire::compute::SqlStep;
+use values::SqlStep;
 
 use super::{Descent, Point, Purpose, Step};
 use crate::branch::{Branch, BranchId};

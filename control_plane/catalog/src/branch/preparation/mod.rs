@@ -19,7 +19,7 @@ use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value};
 use types::{Lsn, PgTimelineId};
-use wire::compute::SqlStep;
+use values::SqlStep;
 
 use crate::branch::Branch;
 use crate::project::DatabaseSystem;

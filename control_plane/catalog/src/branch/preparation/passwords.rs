@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use wire::compute::StoredPassword;
+use values::StoredPassword;
 
 use super::{Descent, FirstStart, Point, Purpose, Step};
 use crate::branch::Branch;
