@@ -5,14 +5,13 @@
 //! (`.config/own-network`).
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// Makes `dir` a copy of a stopped cluster, if this test can use one. The first test of a run has
 /// the original made by `make`.
 pub fn copy_to(dir: &Path, make: impl FnOnce(&Path)) {
-    let Ok(run) = std::env::var("VARVE_TEST_RUN") else { return };
-    let folder = std::env::temp_dir().join(format!("varve-template-{run}"));
+    let Some(folder) = std::env::var_os("VARVE_TEST_TEMPLATE").map(PathBuf::from) else { return };
     let original = folder.join("cluster");
     let whole = folder.join("whole");
     fs::create_dir_all(&folder).expect("a directory");

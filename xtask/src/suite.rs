@@ -8,11 +8,20 @@ use anyhow::{Context as _, anyhow};
 use crate::programs::{command, install, root, run, run_aside, run_command};
 use crate::{deps, scratch, tidy};
 
-/// Where `./test` has put the installations of Postgres. The last is empty if the distribution has
-/// none.
-const POSTGRES_VARIABLES: [&str; 3] =
-    ["VARVE_TEST_POSTGRES", "VARVE_TEST_OTHER_POSTGRES", "VARVE_TEST_DISTRIBUTION_POSTGRES"];
 const NEXTEST: [&str; 4] = ["nextest", "run", "--workspace", "--locked"];
+const NO_DISTRIBUTION: &str = "NOT RUN: the tests on the distribution's own PostgreSQL, since it \
+                               has none that Varve supports.";
+
+/// Where `./test` has put our Postgres, that of another major, and the distribution's. The last is
+/// empty if the distribution has none.
+fn installations() -> anyhow::Result<[String; 3]> {
+    let path = |name| std::env::var(name).with_context(|| format!("{name} is not set: run ./test"));
+    Ok([
+        path("VARVE_TEST_POSTGRES")?,
+        path("VARVE_TEST_OTHER_POSTGRES")?,
+        path("VARVE_TEST_DISTRIBUTION_POSTGRES")?,
+    ])
+}
 
 /// A program whose builds lint the workspace while they compile it. All builds for the tests must
 /// be such, or cargo compiles the workspace a second time.
@@ -57,19 +66,12 @@ fn tool(scratch: &Path, name: &str, arguments: &[&str]) -> Command {
 
 /// Everything that must pass before a change lands. A part that fails does not stop the others.
 pub fn ci() -> anyhow::Result<()> {
-    let [own, other, distribution] = POSTGRES_VARIABLES
-        .map(|name| std::env::var(name).with_context(|| format!("{name} is not set: run ./test")));
-    let own = own?;
-    let other = other?;
-    let distribution = distribution?;
+    let [own, other, distribution] = installations()?;
     lint_and_build()?;
 
     // One more test at a time fills the moments in which all of the main tests wait.
     let aside = |scratch: &Path| {
-        // This shows that the benchmarks still work; their figures mean nothing here.
-        let [bench, soak] =
-            ["bench", "soak"].map(|name| run_aside(&mut tool(scratch, name, &["--tiny"])));
-        let mut outcome = bench.and(soak);
+        let mut outcome = Ok(());
         for (profile, postgres) in [("other-major", &other), ("distribution", &distribution)] {
             if !postgres.is_empty() {
                 let mut tests = nextest(scratch, profile);
@@ -81,15 +83,14 @@ pub fn ci() -> anyhow::Result<()> {
     };
     std::thread::scope(|scope| {
         let others = scope.spawn(|| scratch::with_folder(aside));
-        let main = |scratch: &Path| run_command(&mut nextest(scratch, "main"));
+        // See `.config/own-network`. The tests aside and the long ones use the real disk.
+        let main =
+            |scratch: &Path| run_command(nextest(scratch, "main").env("VARVE_TEST_IN_MEMORY", "1"));
         scratch::with_folder(main).and(others.join().unwrap_or_else(|_| Err(anyhow!("a panic"))))
     })?;
 
     if distribution.is_empty() {
-        println!(
-            "\nNOT RUN: the tests on the distribution's own PostgreSQL, since it has none that \
-             Varve supports. All others passed."
-        );
+        println!("\n{NO_DISTRIBUTION} All others passed.");
     }
     Ok(())
 }
@@ -117,18 +118,37 @@ pub fn azure(azurite: &str) -> anyhow::Result<()> {
     })
 }
 
-/// Runs the end-to-end tests that [`ci`] leaves out.
+/// Runs the end-to-end tests that [`ci`] leaves out. A part that fails does not stop the others.
 pub fn long(words: &[String]) -> anyhow::Result<()> {
     const LEFT_OUT: &str =
         "package(scenarios) - default() - test(/_is_followed_over_tls$/) - test(/_real_pg_cron$/)";
+    const LEFT_OUT_WITH_CRON: &str = "test(/_real_pg_cron$/) - default()";
+    let [own, _, distribution] = installations()?;
     build()?;
+
     scratch::with_folder(|scratch| {
-        let mut tests = nextest(scratch, "main");
-        tests.args(["--test-threads=2", "--ignore-default-filter", "-E", LEFT_OUT]);
-        run_command(tests.args(words))?;
-        if words.is_empty() {
-            run_command(&mut tool(scratch, "soak", &["--table-mb", "20"]))?;
+        let mut outcome = Ok(());
+        for (profile, filter, postgres) in
+            [("main", LEFT_OUT, &own), ("distribution", LEFT_OUT_WITH_CRON, &distribution)]
+        {
+            if postgres.is_empty() {
+                println!("{NO_DISTRIBUTION}");
+                continue;
+            }
+            let mut tests = nextest(scratch, profile);
+            tests.args(["--test-threads=2", "--no-tests=warn", "--ignore-default-filter"]);
+            tests.args(["-E", filter]).args(words).env("VARVE_TEST_POSTGRES", postgres);
+            outcome = outcome.and(run_command(&mut tests));
         }
-        Ok(())
+
+        if words.is_empty() {
+            // The last shows that the benchmarks still work; their figures mean nothing here.
+            for (name, option) in
+                [("soak", "--tiny"), ("soak", "--table-mb=20"), ("bench", "--tiny")]
+            {
+                outcome = outcome.and(run_command(&mut tool(scratch, name, &[option])));
+            }
+        }
+        outcome
     })
 }
