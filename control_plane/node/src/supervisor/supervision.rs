@@ -41,11 +41,6 @@ pub async fn supervise(state: Arc<SharedState>) {
     loop {
         let checking = supervisor.clone();
         let missing = wire::task::spawn_blocking(move || checking.find_missing()).await;
-        if missing.as_ref().is_err_and(|error| error.is_cancelled()) {
-            // The process is ending.
-            return;
-        }
-
         for missing in missing.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
         {
             if supervisor.starting.lock().insert(missing.id()) {
