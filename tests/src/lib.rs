@@ -133,11 +133,9 @@ impl Cluster {
     pub fn start(arguments: &[&str]) -> Cluster {
         let cluster = Cluster::prepare(Vec::new());
         if arguments.is_empty() {
-            template::copy_to(&cluster.dir, |original| {
-                for verb in ["up", "down"] {
-                    let output = output_of(cluster.command_in(original, &[verb]));
-                    assert!(output.status.success(), "{output:?}");
-                }
+            template::copy_cluster(&cluster.dir, |dir, arguments| {
+                let output = output_of(cluster.command_in(dir, arguments));
+                assert!(output.status.success(), "{output:?}");
             });
         }
         cluster.varve(&[&["up"], arguments].concat());

@@ -4,10 +4,11 @@ use std::fs;
 use std::io::Write as _;
 use std::os::unix::fs::chown;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use tempfile::TempDir;
 
-use crate::{Cluster, as_postgres, eventually, free_port, postgres_tool, postgres_user};
+use crate::{Cluster, as_postgres, eventually, free_port, postgres_tool, postgres_user, template};
 
 /// The password of the role `mover`, which may replicate.
 pub const PASSWORD: &str = "a-word-that-no-log-has";
@@ -43,10 +44,20 @@ impl Source {
 
     /// The same with further options of `initdb`.
     pub fn with_options(options: &[&str], settings: &str) -> Source {
+        static IS_FIRST: AtomicBool = AtomicBool::new(true);
         let source = Source::without_data();
-        let data = source.path("data");
-        let usual = ["-D", &data, "-U", "admin", "-E", "UTF8", "--locale=C", "-k", "-N"];
-        as_postgres("initdb", &[&usual, options].concat());
+        let data = source.dir.path().join("data");
+        let initdb = |dir: &Path| {
+            fs::create_dir(dir).and_then(|()| chown(dir, postgres_user(), None)).expect("a folder");
+            let dir = dir.display().to_string();
+            let usual = ["-D", &dir, "-U", "admin", "-E", "UTF8", "--locale=C", "-k", "-N"];
+            as_postgres("initdb", &[&usual, options].concat());
+        };
+        // Two sources of one test must be different database systems.
+        let may_copy = options.is_empty() && IS_FIRST.swap(false, Ordering::Relaxed);
+        if !(may_copy && template::copy_to("source", &data, initdb)) {
+            initdb(&data);
+        }
         source.configure(&format!("fsync = off\nshared_buffers = 16MB\n{settings}"));
         source.start_copy();
 

@@ -83,9 +83,7 @@ pub fn ci() -> anyhow::Result<()> {
     };
     std::thread::scope(|scope| {
         let others = scope.spawn(|| scratch::with_folder(aside));
-        // See `.config/own-network`. The tests aside and the long ones use the real disk.
-        let main =
-            |scratch: &Path| run_command(nextest(scratch, "main").env("VARVE_TEST_IN_MEMORY", "1"));
+        let main = |scratch: &Path| run_command(&mut nextest(scratch, "main"));
         scratch::with_folder(main).and(others.join().unwrap_or_else(|_| Err(anyhow!("a panic"))))
     })?;
 
@@ -118,27 +116,30 @@ pub fn azure(azurite: &str) -> anyhow::Result<()> {
     })
 }
 
-/// Runs the end-to-end tests that [`ci`] leaves out. A part that fails does not stop the others.
+/// Runs the tests that [`ci`] leaves out. A part that fails does not stop the others.
 pub fn long(words: &[String]) -> anyhow::Result<()> {
-    const LEFT_OUT: &str =
-        "package(scenarios) - default() - test(/_is_followed_over_tls$/) - test(/_real_pg_cron$/)";
-    const LEFT_OUT_WITH_CRON: &str = "test(/_real_pg_cron$/) - default()";
+    const WITH_OWN_POSTGRES: &str =
+        "package(/^(scenarios|layers)$/) - test(/_is_followed_over_tls$|_real_pg_cron$/)";
     let [own, _, distribution] = installations()?;
+    // Of each profile, the tests among these that it leaves out.
+    let parts = [
+        ("main", WITH_OWN_POSTGRES, &own),
+        ("aside", "package(check)", &own),
+        ("distribution", "test(/_real_pg_cron$/)", &distribution),
+    ];
     build()?;
 
     scratch::with_folder(|scratch| {
         let mut outcome = Ok(());
-        for (profile, filter, postgres) in
-            [("main", LEFT_OUT, &own), ("distribution", LEFT_OUT_WITH_CRON, &distribution)]
-        {
+        for (profile, filter, postgres) in parts {
             if postgres.is_empty() {
                 println!("{NO_DISTRIBUTION}");
                 continue;
             }
             let mut tests = nextest(scratch, profile);
             tests.args(["--test-threads=2", "--no-tests=warn", "--ignore-default-filter"]);
-            tests.args(["-E", filter]).args(words).env("VARVE_TEST_POSTGRES", postgres);
-            outcome = outcome.and(run_command(&mut tests));
+            tests.args(["-E", &format!("({filter}) - default()")]).args(words);
+            outcome = outcome.and(run_command(tests.env("VARVE_TEST_POSTGRES", postgres)));
         }
 
         if words.is_empty() {
