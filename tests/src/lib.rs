@@ -133,10 +133,7 @@ impl Cluster {
     pub fn start(arguments: &[&str]) -> Cluster {
         let cluster = Cluster::prepare(Vec::new());
         if arguments.is_empty() {
-            template::copy_cluster(&cluster.dir, |dir, arguments| {
-                let output = output_of(cluster.command_in(dir, arguments));
-                assert!(output.status.success(), "{output:?}");
-            });
+            template::copy_cluster(&cluster);
         }
         cluster.varve(&[&["up"], arguments].concat());
         cluster
@@ -203,8 +200,13 @@ impl Cluster {
 
     /// A second cluster in the same test, which has no directory yet.
     pub fn beside(&self, name: &str) -> Cluster {
+        self.at(self.dir.with_file_name(name))
+    }
+
+    /// The same in any directory.
+    fn at(&self, dir: PathBuf) -> Cluster {
         Cluster {
-            dir: self.dir.with_file_name(name),
+            dir,
             environment: self.environment.clone(),
             rights: self.rights,
             disk: None,
@@ -332,10 +334,6 @@ impl Cluster {
 
     /// A `varve` command for this cluster.
     pub fn command(&self, arguments: &[&str]) -> Command {
-        self.command_in(&self.dir, arguments)
-    }
-
-    fn command_in(&self, dir: &Path, arguments: &[&str]) -> Command {
         // An endpoint of the lost cluster may start before the recovery has begun, and is ended.
         if arguments.contains(&"--restore") {
             self.expect_errors(AFTER_FAULTS);
@@ -344,7 +342,7 @@ impl Cluster {
         let mut command = limited.unwrap_or_else(|| Command::new(varve_binary()));
         command
             .arg("--dir")
-            .arg(dir)
+            .arg(&self.dir)
             .args(arguments)
             .env("VARVE_POSTGRES", postgres_dir())
             .envs(self.environment.iter().cloned());

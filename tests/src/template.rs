@@ -5,28 +5,31 @@
 //! own can use one (`.config/own-network`).
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+
+use crate::Cluster;
 
 /// Where a node keeps what `initdb` has made for further projects.
 const INITDB_COPIES: &str = "initdb-copies";
 
-/// Makes `dir` a copy of a stopped cluster, if this test can use one. `varve` runs a command on the
-/// cluster in a directory.
-pub fn copy_cluster(dir: &Path, varve: impl Fn(&Path, &[&str])) {
-    copy_to("cluster", dir, |original| {
-        varve(original, &["up"]);
-        varve(original, &["down"]);
+/// Makes the directory of `cluster` a copy of a stopped cluster, if this test can use one.
+pub fn copy_cluster(cluster: &Cluster) {
+    copy_to("cluster", &cluster.dir, |dir| {
+        let original = cluster.at(dir.to_owned());
+        original.varve(&["up"]);
+        original.varve(&["down"]);
         // A new cluster has no pages on its disk yet.
-        fs::remove_dir_all(original.join("seals")).expect("the seal of its endpoint");
+        fs::remove_dir_all(dir.join("seals")).expect("the seal of its endpoint");
 
         // Another cluster runs initdb for a project, so that the original has never had one.
-        let other = original.with_file_name("other");
-        varve(&other, &["up"]);
-        varve(&other, &["project", "create", "p"]);
-        varve(&other, &["endpoint", "start", "p:main"]);
-        varve(&other, &["down"]);
-        fs::rename(other.join(INITDB_COPIES), original.join(INITDB_COPIES)).expect("its copies");
+        let other = original.beside("other");
+        other.varve(&["up"]);
+        other.varve(&["project", "create", "p"]);
+        other.varve(&["endpoint", "start", "p:main"]);
+        other.varve(&["down"]);
+        fs::rename(other.dir.join(INITDB_COPIES), dir.join(INITDB_COPIES)).expect("its copies");
     });
 }
 
@@ -39,6 +42,8 @@ pub fn copy_to(name: &str, dir: &Path, make: impl FnOnce(&Path)) -> bool {
     let original = folder.join(name);
     let whole = original.with_extension("whole");
     fs::create_dir_all(&folder).expect("a directory");
+    // Postgres's own user must be able to pass, whatever the umask is.
+    fs::set_permissions(&folder, fs::Permissions::from_mode(0o755)).expect("permissions");
 
     let lock = fs::File::create(original.with_extension("lock")).expect("a lock file");
     lock.lock().expect("a lock");
