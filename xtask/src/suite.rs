@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use anyhow::{Context as _, anyhow};
+use anyhow::{Context as _, anyhow, ensure};
 
 use crate::programs::{command, install, root, run, run_aside, run_command};
 use crate::{deps, scratch, tidy};
@@ -116,31 +116,49 @@ pub fn azure(azurite: &str) -> anyhow::Result<()> {
     })
 }
 
+/// Whether these options of nextest choose any test.
+fn has_tests(profile: &str, choice: &[&str]) -> anyhow::Result<bool> {
+    let mut list = linting("cargo", &["nextest", "list", "--workspace", "--locked"]);
+    let output = list.args(["--profile", profile]).args(choice).output()?;
+    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    Ok(!output.stdout.is_empty())
+}
+
 /// Runs the tests that [`ci`] leaves out. A part that fails does not stop the others.
 pub fn long(words: &[String]) -> anyhow::Result<()> {
     const WITH_OWN_POSTGRES: &str =
         "package(/^(scenarios|layers)$/) - test(/_is_followed_over_tls$|_real_pg_cron$/)";
-    let [own, _, distribution] = installations()?;
+    const ON_EACH_MAJOR: &str =
+        "test(/^branches::branches_diverge_and_remember$|^local_disk::a_statement_that_fills/)";
+    let [own, other, distribution] = installations()?;
     // Of each profile, the tests among these that it leaves out.
     let parts = [
         ("main", WITH_OWN_POSTGRES, &own),
         ("aside", "package(check)", &own),
-        ("distribution", "test(/_real_pg_cron$/)", &distribution),
+        ("other-major", ON_EACH_MAJOR, &other),
+        ("distribution", &format!("{ON_EACH_MAJOR} | test(/_real_pg_cron$/)"), &distribution),
     ];
     build()?;
 
     scratch::with_folder(|scratch| {
         let mut outcome = Ok(());
+        let mut has_run = false;
         for (profile, filter, postgres) in parts {
             if postgres.is_empty() {
                 println!("{NO_DISTRIBUTION}");
                 continue;
             }
-            let mut tests = nextest(scratch, profile);
-            tests.args(["--test-threads=2", "--no-tests=warn", "--ignore-default-filter"]);
-            tests.args(["-E", &format!("({filter}) - default()")]).args(words);
-            outcome = outcome.and(run_command(tests.env("VARVE_TEST_POSTGRES", postgres)));
+            let filter = format!("({filter}) - default()");
+            let mut choice = vec!["--ignore-default-filter", "-E", &filter];
+            choice.extend(words.iter().map(String::as_str));
+            if has_tests(profile, &choice)? {
+                let mut tests = nextest(scratch, profile);
+                tests.arg("--test-threads=2").args(choice).env("VARVE_TEST_POSTGRES", postgres);
+                outcome = outcome.and(run_command(&mut tests));
+                has_run = true;
+            }
         }
+        ensure!(has_run, "no long test has one of these words in its name: try ./test only");
 
         if words.is_empty() {
             // The last shows that the benchmarks still work; their figures mean nothing here.
