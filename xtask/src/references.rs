@@ -122,21 +122,32 @@ fn wrong_hazards(files: &Files) -> Vec<String> {
     }
     broken.extend(explained.difference(&cited).map(|id| format!("{HAZARDS}: nothing cites {id}")));
 
-    let paragraphs =
-        page.split("*Test:*").skip(1).map(|rest| rest.split("\n\n").next().unwrap_or(rest));
-    let tests = paragraphs.flat_map(quoted).filter(|name| {
-        name.contains('_') && name.chars().all(|letter| letter.is_alphanumeric() || letter == '_')
-    });
-    let is_known = |name: &str| {
-        others().any(|(file, text)| file.ends_with(".rs") && text.contains(name))
-            || files.iter().any(|(file, _)| file.starts_with(&format!("{name}/")))
-    };
-    broken.extend(
-        tests
-            .filter(|name| !is_known(name))
-            .map(|name| format!("{HAZARDS}: there is no test {name}")),
-    );
+    let lists = page.split("*Test:*").skip(1).map(|rest| rest.split("\n\n").next().unwrap_or(rest));
+    broken.extend(lists.flat_map(|list| missing_tests(files, list)));
     broken
+}
+
+/// The tests of a list such as "`crate`: `test`, `test`" that are not in the crate before them.
+fn missing_tests(files: &Files, list: &str) -> Vec<String> {
+    let is_name =
+        |word: &&str| word.chars().all(|letter| letter.is_alphanumeric() || letter == '_');
+    let mut missing = Vec::new();
+    let mut folder = "";
+    for name in quoted(list).filter(is_name) {
+        if list.contains(&format!("`{name}`:")) {
+            folder = name;
+            continue;
+        }
+        let has_test = |(file, text): &(String, String)| {
+            file.ends_with(".rs")
+                && file.split('/').any(|part| part == folder)
+                && text.contains(name)
+        };
+        if name.contains('_') && !files.iter().any(has_test) {
+            missing.push(format!("{HAZARDS}: there is no test {name} in {folder}"));
+        }
+    }
+    missing
 }
 
 /// `H-D3`, `H-P20e` and their like.
@@ -221,8 +232,14 @@ mod tests {
             [
                 unexplained,
                 format!("{HAZARDS}: nothing cites H-D3"),
-                format!("{HAZARDS}: there is no test it_is_good")
+                format!("{HAZARDS}: there is no test it_is_good in a")
             ]
         );
+    }
+
+    #[test]
+    fn a_hazard_names_the_crate_of_its_test() {
+        let found = broken(&[PAGE, ("b/x.rs", "// H-D3\nfn it_is_good() {}")]);
+        assert_eq!(found, [format!("{HAZARDS}: there is no test it_is_good in a")]);
     }
 }
