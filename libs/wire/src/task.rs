@@ -23,6 +23,10 @@ pub fn spawn<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) 
 /// A runtime that shuts down cancels the work that has not begun, and may still poll the task that
 /// waits for it. That is no failure of the work, so the task is not told. It waits until it is
 /// cancelled too, and a thread that blocks on it ends as [`shut_down`] says.
+///
+/// Never wait for it inside of `block_in_place`, which can keep the runtime's timers alive and so
+/// would wait for ever. The safekeeper reads its archive in that way, so the crates `archive` and
+/// `bucket` call tokio directly.
 pub fn spawn_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> BlockingWork<T> {
