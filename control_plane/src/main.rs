@@ -13,6 +13,8 @@ use std::process::ExitCode;
 use catalog::roles;
 use clap::parser::ValueSource;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
+use rustix::fs::Mode;
+use rustix::process::umask;
 
 /// See `build.rs`.
 const VERSION: &str = env!("VARVE_VERSION");
@@ -233,6 +235,12 @@ impl Command {
                 | Up(_)
         )
     }
+
+    /// Whether it writes a file that the user names, or runs a program for the user.
+    fn keeps_umask(&self) -> bool {
+        use Command::{Console, Man, Mask, Page, Psql, Run};
+        matches!(self, Console(_) | Man { .. } | Mask(_) | Page(_) | Psql(_) | Run(_))
+    }
 }
 
 /// Earlier versions offered this with the commands about the quorum.
@@ -247,6 +255,26 @@ fn share_arenas() {
     // SAFETY: no other thread runs yet.
     unsafe {
         libc::mallopt(libc::M_ARENA_MAX, 2);
+    }
+}
+
+/// Postgres may run as another user, who must pass through our folders and must not write there
+/// (hazard H-N91). What is secret gets a mode of its own. Only the group's right to write is left
+/// to the user, who may share an object store's folder in that way.
+fn set_umask() {
+    let given = umask(Mode::WOTH);
+    umask(given & Mode::WGRP | Mode::WOTH);
+}
+
+/// A caller may pass on blocked signals, or an ignored `SIGCHLD`. We could then neither stop our
+/// processes nor wait for them (hazard H-N91). Other signals stay ignored, as `nohup` wants.
+fn reset_signals() {
+    // SAFETY: no other thread runs yet, and the set is initialized before it is read.
+    unsafe {
+        let mut none = std::mem::zeroed();
+        libc::sigemptyset(&raw mut none);
+        libc::sigprocmask(libc::SIG_SETMASK, &raw const none, std::ptr::null_mut());
+        libc::signal(libc::SIGCHLD, libc::SIG_DFL);
     }
 }
 
@@ -272,12 +300,16 @@ fn parse_arguments() -> Arguments {
 
 fn main() -> ExitCode {
     share_arenas();
+    reset_signals();
     node::version::set(VERSION);
     let Arguments { options, command } = parse_arguments();
     if options.api().is_some() && command.needs_host() {
         let message = "this command needs one of the cluster's hosts: run it there, without --api \
                        and VARVE_API";
         return cli::exit_with(Err(anyhow::anyhow!(message)));
+    }
+    if !command.keeps_umask() {
+        set_umask();
     }
 
     let outcome = match command {

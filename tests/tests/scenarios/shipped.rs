@@ -1,6 +1,10 @@
 //! Varve where people run it, and not as the root of a whole machine: as a package's user, in a
 //! container, and on the other kind of processor.
 
+use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::process::CommandExt as _;
+use std::process::Command;
+
 use harness::source::send_signal;
 use harness::{Cluster, Rights, eventually, postgres_dir};
 use types::Architecture;
@@ -72,11 +76,51 @@ fn with_dockers_capabilities_postgres_is_isolated_and_watched() {
 fn root_without_capabilities_is_told_which_it_needs() {
     let dir = tempfile::tempdir().expect("a directory");
     for command in ["up", "doctor"] {
-        let mut varve = std::process::Command::new("setpriv");
+        let mut varve = Command::new("setpriv");
         varve.args(["--bounding-set", "-chown,-setuid"]).arg(harness::varve_binary());
         let output = varve.arg(command).current_dir(&dir).output().expect("setpriv runs");
         let said = String::from_utf8([output.stdout, output.stderr].concat()).expect("text");
         assert!(!output.status.success() && said.contains("for that: CHOWN, SETUID."), "{said}");
+    }
+}
+
+/// Runs a command from a caller that has this umask, blocks all signals and ignores its children.
+fn run_from_odd_caller(mut command: Command, umask: libc::mode_t) -> String {
+    // SAFETY: system calls alone, and the set is initialized before it is read.
+    unsafe {
+        command.pre_exec(move || {
+            let mut all = std::mem::zeroed();
+            libc::sigfillset(&raw mut all);
+            libc::sigprocmask(libc::SIG_SETMASK, &raw const all, std::ptr::null_mut());
+            libc::signal(libc::SIGCHLD, libc::SIG_IGN);
+            libc::umask(umask);
+            Ok(())
+        });
+    }
+    let output = command.output().expect("varve runs");
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stdout).expect("text")
+}
+
+/// Hazard H-N91.
+#[test]
+fn a_cluster_works_whatever_umask_and_signals_it_inherits() {
+    let first = Cluster::start(&[]);
+    first.varve(&["down"]);
+    for umask in [0o077, 0o000] {
+        let cluster = first.beside(&format!("umask-{umask:o}"));
+        let varve = |arguments: &[&str]| run_from_odd_caller(cluster.command(arguments), umask);
+
+        varve(&["up"]);
+        assert_eq!(varve(&["run", "--", "sh", "-c", "umask"]), format!("{umask:04o}\n"));
+        for name in ["", "run", "objects", "catalog.version"] {
+            let mode = cluster.dir.join(name).metadata().expect(name).permissions().mode();
+            assert_eq!(mode & 0o002, 0, "everybody may write to '{name}'");
+        }
+
+        let pid = &cluster.process("pageserver")["pid"];
+        let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("a process");
+        assert!(status.contains("SigBlk:\t0000000000000000"), "{status}");
     }
 }
 
