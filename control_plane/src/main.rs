@@ -14,7 +14,7 @@ use catalog::roles;
 use clap::parser::ValueSource;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use rustix::fs::Mode;
-use rustix::process::umask;
+use rustix::process::{geteuid, umask};
 
 /// See `build.rs`.
 const VERSION: &str = env!("VARVE_VERSION");
@@ -258,12 +258,11 @@ fn share_arenas() {
     }
 }
 
-/// Postgres may run as another user, who must pass through our folders and must not write there
-/// (hazard H-N91). What is secret gets a mode of its own. Only the group's right to write is left
-/// to the user, who may share an object store's folder in that way.
-fn set_umask() {
-    let given = umask(Mode::WOTH);
-    umask(given & Mode::WGRP | Mode::WOTH);
+/// Under root, Postgres runs as another user, who must pass through our folders and must not write
+/// there (hazard H-N91). What is secret gets a mode of its own. The group's right to write stays as
+/// it was given, since an object store's folder may be shared in that way.
+fn own_umask(given: Mode, is_root: bool) -> Mode {
+    Mode::WOTH | if is_root { given & Mode::WGRP } else { given }
 }
 
 /// A caller may pass on blocked signals, or an ignored `SIGCHLD`. We could then neither stop our
@@ -309,7 +308,8 @@ fn main() -> ExitCode {
         return cli::exit_with(Err(anyhow::anyhow!(message)));
     }
     if !command.keeps_umask() {
-        set_umask();
+        let given = umask(Mode::WOTH);
+        umask(own_umask(given, geteuid().is_root()));
     }
 
     let outcome = match command {
@@ -377,6 +377,14 @@ mod tests {
     use clap::ValueEnum as _;
 
     use super::*;
+
+    #[test]
+    fn only_root_gets_a_looser_umask() {
+        let both = |given| [true, false].map(|root| own_umask(Mode::from(given), root).bits());
+        assert_eq!(both(0o077), [0o022, 0o077]);
+        assert_eq!(both(0o007), [0o002, 0o007]);
+        assert_eq!(both(0o000), [0o002, 0o002]);
+    }
 
     #[test]
     fn generated_pages_are_checked_in() {

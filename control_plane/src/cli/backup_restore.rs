@@ -4,6 +4,7 @@
 //! The nodes' keys are in the directory before the store has anything that needs them. The store
 //! has a mark that names the backup, so the same command goes on with that one.
 
+use std::fs::DirBuilder;
 use std::net::TcpListener;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
@@ -63,12 +64,9 @@ pub fn fill(dir: &Path, url: &str, source: &Source<'_>) -> anyhow::Result<Filled
         std::fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))?;
         // Postgres's user must not read the objects, also before the cluster has started.
         if let Some(folder) = url.strip_prefix("file://") {
-            let mut builder = std::fs::DirBuilder::new();
-            Path::new(folder).parent().map(std::fs::create_dir_all).transpose()?;
-            builder
-                .recursive(true)
-                .mode(0o750)
-                .create(folder)
+            let objects = Path::new(folder).join(backup.tenant_id().to_string());
+            std::fs::create_dir_all(folder)
+                .and_then(|()| DirBuilder::new().recursive(true).mode(0o700).create(objects))
                 .with_context(|| format!("cannot make {folder}"))?;
         }
         let bucket = bucket::open(url).await?;

@@ -197,12 +197,17 @@ impl Shared {
         self.is_new.store(false, Ordering::Release);
 
         // The folders above an object decide who may read it, but temporary files lie in none of
-        // those, so this folder is made private. If other users may write to it, it is shared on
-        // purpose and stays as it is.
+        // those, so this folder is closed to all who may not write to it. With those who may, it is
+        // shared on purpose.
         let mode = fs::metadata(&temporary)?.permissions().mode();
-        if mode & 0o022 == 0 && mode & 0o077 != 0 {
+        let closed = match (mode & 0o020, mode & 0o002) {
+            (0, 0) => 0o077,
+            (_, 0) => 0o007,
+            _ => 0,
+        };
+        if mode & closed != 0 {
             // Another user's folder is that user's to guard.
-            let _ = fs::set_permissions(&temporary, fs::Permissions::from_mode(0o700));
+            let _ = fs::set_permissions(&temporary, fs::Permissions::from_mode(mode & !closed));
         }
 
         self.is_prepared.store(true, Ordering::Release);

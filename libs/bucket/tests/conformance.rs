@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "tests: the lint's own exception does not reach helpers")]
 
 use std::ops::Range;
+use std::os::unix::fs::PermissionsExt as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -352,6 +353,20 @@ async fn a_put_removes_what_failed_ones_have_left() {
 
     folder.put_if_absent("a", Bytes::new()).await.unwrap();
     assert_eq!(paths.map(|path| path.exists()), [false, true]);
+}
+
+#[tokio::test]
+async fn only_those_who_may_write_to_a_folder_see_its_unfinished_objects() {
+    for (before, after) in [(0o755, 0o700), (0o2775, 0o2770), (0o1777, 0o1777)] {
+        let dir = tempfile::tempdir().unwrap();
+        let temporary = dir.path().join(".tmp");
+        let folder = Folder::open(dir.path()).await.unwrap();
+        std::fs::create_dir(&temporary).unwrap();
+        std::fs::set_permissions(&temporary, std::fs::Permissions::from_mode(before)).unwrap();
+
+        folder.put_if_absent("a", Bytes::new()).await.unwrap();
+        assert_eq!(temporary.metadata().unwrap().permissions().mode() & 0o7777, after);
+    }
 }
 
 #[tokio::test]

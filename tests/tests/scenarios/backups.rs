@@ -1,5 +1,6 @@
 //! Backups to a second store, what comes back from them, and snapshots.
 
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -87,6 +88,11 @@ fn a_cluster_comes_back_beside_its_original_with_its_passwords_and_its_past() {
     let (_, message) = copy.refused(&["up", "--restore-from", &store]);
     assert!(message.contains("are encrypted"), "{message}");
     copy.varve(&["up", "--restore-from", &store, "--key-file", &key]);
+    let settings = std::fs::read_to_string(copy.dir.join("cluster.toml")).expect("settings");
+    let tenant = settings.lines().find_map(|line| line.strip_circumfix("tenant_id = \"", '"'));
+    let objects =
+        copy.dir.join("objects").join(tenant.expect("an id")).metadata().expect("a folder");
+    assert_eq!(objects.permissions().mode() & 0o077, 0, "it is made private before the copy");
     assert_eq!(["main", "dev", "shop:main"].map(|name| copy.sql(name, ROWS)), ["1 3", "1 2", "1"]);
     assert_eq!([early.as_str(), "@one"].map(|at| copy.sql_at("main", at, ROWS)), ["1", "1"]);
     assert_eq!(query(&copy.url("shop:main"), ROWS), "1");

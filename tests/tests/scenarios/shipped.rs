@@ -1,8 +1,8 @@
 //! Varve where people run it, and not as the root of a whole machine: as a package's user, in a
 //! container, and on the other kind of processor.
 
-use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::process::CommandExt as _;
+use std::path::Path;
 use std::process::Command;
 
 use harness::source::send_signal;
@@ -102,6 +102,14 @@ fn run_from_odd_caller(mut command: Command, umask: libc::mode_t) -> String {
     String::from_utf8(output.stdout).expect("text")
 }
 
+/// What a user without any rights finds in `dir` with these `tests` of `find`, a path on each line.
+fn open_to_others(dir: &Path, tests: &str) -> String {
+    let mut find = Command::new("find");
+    find.uid(65533).gid(65533).current_dir("/").arg(dir).args(tests.split(' '));
+    let found = find.args(["-printf", "%P\\n"]).output().expect("find runs");
+    String::from_utf8(found.stdout).expect("text")
+}
+
 /// Hazard H-N91.
 #[test]
 fn a_cluster_works_whatever_umask_and_signals_it_inherits() {
@@ -113,9 +121,14 @@ fn a_cluster_works_whatever_umask_and_signals_it_inherits() {
 
         varve(&["up"]);
         assert_eq!(varve(&["run", "--", "sh", "-c", "umask"]), format!("{umask:04o}\n"));
-        for name in ["", "run", "objects", "catalog.version"] {
-            let mode = cluster.dir.join(name).metadata().expect(name).permissions().mode();
-            assert_eq!(mode & 0o002, 0, "everybody may write to '{name}'");
+        assert_eq!(open_to_others(&cluster.dir, "-writable"), "");
+        let harmless = ["run/", "control-plane/file-access", "control-plane.start", ".gitignore"];
+        let readable = open_to_others(&cluster.dir, "-readable -type f");
+        assert!(readable.contains("store.toml"), "{readable}");
+        for file in readable.lines() {
+            let is_harmless = harmless.iter().any(|name| file.starts_with(name))
+                || matches!(file, "store.toml" | "catalog.version");
+            assert!(is_harmless, "everybody may read {file}");
         }
 
         let pid = &cluster.process("pageserver")["pid"];

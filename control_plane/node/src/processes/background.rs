@@ -2,7 +2,7 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::{Read as _, Seek as _, SeekFrom};
-use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -85,11 +85,12 @@ fn open_log(log: &Path) -> anyhow::Result<File> {
     let file = OpenOptions::new()
         .create(true)
         .append(true)
+        .mode(0o600)
         .open(log)
         .with_context(|| format!("cannot write {}", log.display()))?;
 
     // The log may quote statements with passwords, and other users can pass through an endpoint's
-    // directory. A link to /dev/null is left as it is.
+    // directory. An existing log is closed to them too, but a link to /dev/null is left as it is.
     if file.metadata()?.is_file() {
         file.set_permissions(std::fs::Permissions::from_mode(0o600))?;
     }
