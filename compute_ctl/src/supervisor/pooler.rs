@@ -149,7 +149,12 @@ async fn start(postgres: &Postgres, dir: &Path, socket: &Path) -> anyhow::Result
     let deadline = Instant::now() + START_TIMEOUT;
     while connect_unix(socket).await.is_err() {
         let is_over = process.try_wait()?.is_some() || Instant::now() > deadline;
-        ensure!(!is_over, "{} does not start: see the endpoint's log", pgbouncer.display());
+        ensure!(
+            !is_over,
+            "{} does not start: see the endpoint's log. Postgres's user must be able to run it, \
+             and a further project does not see what is in /tmp",
+            pgbouncer.display()
+        );
         sleep(Duration::from_millis(2)).await;
     }
     Ok(process)

@@ -36,7 +36,19 @@ pub fn left_out_settings(board: &Board, left_out: Vec<LeftOut>) {
     }
 }
 
+/// Adds to Postgres's `reason` why it may lack a file that the administrator can read.
+fn with_cause(reason: &str) -> String {
+    if reason.contains("Permission denied") {
+        format!("{reason}. Open that path to the user that runs Postgres. Otherwise")
+    } else if reason.contains("No such file") && reason.contains("/tmp/") {
+        format!("{reason}. A further project has its own /tmp, so move the file. Otherwise")
+    } else {
+        format!("{reason};")
+    }
+}
+
 fn left_out_message(UserSetting { source, name, value }: &UserSetting, reason: &str) -> String {
+    let reason = with_cause(reason);
     let remedy = match source {
         Source::Configuration => "change or remove it with 'varve config', or under \
                                   [configuration.compute.settings] in cluster.toml or in each \
@@ -48,7 +60,7 @@ fn left_out_message(UserSetting { source, name, value }: &UserSetting, reason: &
     };
     if !settings::is_library_list(name) {
         return format!(
-            "the setting {name} = '{value}' is left out: {reason}; {remedy}, and restart the \
+            "the setting {name} = '{value}' is left out: {reason} {remedy}, and restart the \
              endpoint"
         );
     }
@@ -70,7 +82,7 @@ fn left_out_message(UserSetting { source, name, value }: &UserSetting, reason: &
         ),
     };
     format!(
-        "the library '{library}' of {name} is left out: {reason}; {remedy}, and restart the \
+        "the library '{library}' of {name} is left out: {reason} {remedy}, and restart the \
          endpoint{hint}"
     )
 }
@@ -207,6 +219,13 @@ mod tests {
             UserSetting { source, name: settings::SHARED_LIBRARIES.into(), value: library.into() };
         left_out_settings(&board, vec![LeftOut { setting, reason: "no such file".into() }]);
         board.problems.list().remove(0).message
+    }
+
+    #[test]
+    fn a_file_that_only_postgres_lacks_is_explained() {
+        assert!(with_cause("could not open \"/root/a\": Permission denied").contains("the user"));
+        assert!(with_cause("\"/tmp/a\": No such file or directory").contains("its own /tmp"));
+        assert_eq!(with_cause("\"a\": No such file"), "\"a\": No such file;");
     }
 
     #[test]

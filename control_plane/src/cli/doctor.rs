@@ -264,10 +264,10 @@ fn check_store(cluster: &Cluster) -> Outcome {
 }
 
 fn check_postgres(cluster: &Cluster) -> Outcome {
-    let version =
-        postgres::check(&cluster.settings.postgres_dir, Some(cluster.settings.postgres_version));
-    match version.and_then(|found| cluster.postgres_ids().map(|_| found.version.printed)) {
-        Ok(version) => Outcome::Ok(version),
+    let dir = &cluster.settings.postgres_dir;
+    let major = cluster.settings.postgres_version;
+    match cluster.postgres_ids().and_then(|user| postgres::check_for(user, dir, Some(major))) {
+        Ok(found) => Outcome::Ok(found.version.printed),
         Err(error) => {
             Outcome::Trouble(format!("{error:#}. {}", cluster.deployment().change_postgres()))
         }

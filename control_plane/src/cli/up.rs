@@ -477,7 +477,7 @@ impl Up {
     fn choose_postgres(&self, cluster: &Cluster) -> anyhow::Result<PathBuf> {
         let major = Some(cluster.settings.postgres_version);
         if let Some(given) = &self.postgres_dir {
-            return Ok(postgres::check(given, major)?.dir);
+            return Ok(postgres::check_for(cluster.postgres_ids()?, given, major)?.dir);
         }
 
         let present = &cluster.settings.postgres_dir;

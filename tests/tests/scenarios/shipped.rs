@@ -1,6 +1,8 @@
 //! Varve where people run it, and not as the root of a whole machine: as a package's user, in a
 //! container, and on the other kind of processor.
 
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::Command;
@@ -135,6 +137,36 @@ fn a_cluster_works_whatever_umask_and_signals_it_inherits() {
         let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("a process");
         assert!(status.contains("SigBlk:\t0000000000000000"), "{status}");
     }
+}
+
+#[test]
+fn files_that_postgres_cannot_use_are_named() {
+    let private = tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir();
+    let private = private.expect("a directory");
+    let closed = format!("{} is closed", private.path().display());
+    let link = |name: &str, target: &Path| {
+        let link = private.path().join(name);
+        std::os::unix::fs::symlink(target, &link).expect("a link");
+        link.display().to_string()
+    };
+    let pgbouncer = std::env::var("VARVE_PGBOUNCER").expect("VARVE_PGBOUNCER");
+    let pgbouncer = link("pgbouncer", pgbouncer.as_ref());
+    let cluster = Cluster::start_with(&[], vec![("VARVE_PGBOUNCER".into(), pgbouncer)]);
+    eventually("status names it", || {
+        cluster.json(&["status"])["notices"].to_string().contains(&closed)
+    });
+
+    let up = ["up", "--postgres-dir", &link("postgres", &postgres_dir())];
+    for (_, said) in [cluster.refused(&up), cluster.beside("new").refused(&up)] {
+        assert!(said.contains(&closed), "{said}");
+    }
+
+    let said = |arguments: &[&str]| String::from_utf8(cluster.output(arguments).stderr).unwrap();
+    let export = said(&["export", "main", &private.path().join("export").to_string_lossy()]);
+    assert!(export.contains("cannot pass through"), "{export}");
+    // There is no certificate. A Postgres that was built without TLS is refused even earlier.
+    let tls = said(&["config", "set", "ssl", "on", "--now"]);
+    assert!(tls.contains("ssl = 'on' is left out") || tls.contains("ssl was not set"), "{tls}");
 }
 
 /// Hazard H-N90.

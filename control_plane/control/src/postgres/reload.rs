@@ -60,9 +60,11 @@ pub async fn apply(
     for (branch, kind) in Vec::from_iter(config::concerned(&catalog, project, change)) {
         let mut settings = catalog.settings_for(branch, kind, Settings::new());
         settings.retain(|own, _| *own == name);
-        // Only a start finds the value of a setting that the catalog does not have.
+        // Only a start finds the value of a setting that the catalog does not have. And after a
+        // reload that cannot use the certificate, Postgres shows `ssl` as on and has no TLS.
+        let needs_start = settings.is_empty() || name == "ssl";
         if is_awake(state, branch, kind)
-            && (settings.is_empty() || !reload(state, branch, kind, settings).await?.is_empty())
+            && (needs_start || !reload(state, branch, kind, settings).await?.is_empty())
         {
             restart(state, branch, kind).await?;
             restarted.push(branch.short_name().to_owned());

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::directory::cluster::Cluster;
 use crate::directory::settings::Settings;
-use crate::directory::{local_dirs, pgbouncer};
+use crate::directory::{local_dirs, pgbouncer, postgres};
 
 /// The folder for the node's trials, beside those of the endpoints.
 pub const TRIAL_DIR: &str = "abilities";
@@ -56,7 +56,9 @@ pub fn find(cluster: &Cluster, folder: &str) -> Vec<Ability> {
     if pgbouncer::installed().is_some() {
         let cure = "So -pooler names give plain connections: install another version of PgBouncer \
                     or correct VARVE_PGBOUNCER, and restart Varve";
-        all.push(ability(POOLING, pgbouncer::find().map(drop), cure));
+        let user = cluster.postgres_ids().ok().flatten();
+        let runs = pgbouncer::find().and_then(|(program, _)| postgres::may_run(user, &program));
+        all.push(ability(POOLING, runs, cure));
     }
     if rustix::process::geteuid().is_root() && capabilities::lacks(capabilities::KILL) {
         let cure = "So endpoints do not stop when they are told to: give Varve that capability";

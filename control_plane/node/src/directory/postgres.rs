@@ -2,10 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::SystemTime;
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, anyhow, bail};
 use compute_ctl::{PostgresVersion, check_postgres};
 use types::Major;
 
@@ -34,22 +36,53 @@ pub fn check(dir: &Path, wanted: Option<Major>) -> anyhow::Result<Installation> 
     Ok(Installation { dir: std::path::absolute(dir)?, version })
 }
 
+/// The same, if `user` (see [`is_reachable`]) may also run it.
+pub fn check_for(
+    user: Option<(u32, u32)>,
+    dir: &Path,
+    wanted: Option<Major>,
+) -> anyhow::Result<Installation> {
+    let found = check(dir, wanted)?;
+    may_run(user, &found.dir.join("bin/postgres")).map_err(|reason| {
+        anyhow!("{reason}: open it, and the whole installation with 'chmod -R go+rX'")
+    })?;
+    Ok(found)
+}
+
+/// Why `user` may not run `program`, which must know the option `--version`.
+pub fn may_run(user: Option<(u32, u32)>, program: &Path) -> Result<(), String> {
+    let Some(((uid, gid), closed)) = user.zip(first_closed(program, user)) else { return Ok(()) };
+    // An access control list may allow what the modes do not.
+    let trial = Command::new(program).arg("--version").uid(uid).gid(gid).output();
+    trial.map(drop).map_err(|_| {
+        format!(
+            "the user that runs Postgres cannot run {}, since {} is closed to it",
+            program.display(),
+            closed.display()
+        )
+    })
+}
+
 /// Whether a user may pass through `dir` and all directories above it. `user` is a user id and a
 /// group id; `None` means the user who runs Varve.
 pub fn is_reachable(dir: &Path, user: Option<(u32, u32)>) -> bool {
-    let Some((uid, gid)) = user else { return true };
-    dir.ancestors().all(|dir| {
-        std::fs::metadata(dir).is_ok_and(|metadata| {
-            let may_enter = if metadata.uid() == uid {
-                0o100
-            } else if metadata.gid() == gid {
-                0o010
-            } else {
-                0o001
-            };
-            metadata.mode() & may_enter != 0
-        })
-    })
+    first_closed(dir, user).is_none()
+}
+
+/// The topmost part of `path` that `user` may not pass through or run.
+pub fn first_closed(path: &Path, user: Option<(u32, u32)>) -> Option<&Path> {
+    let (uid, gid) = user?;
+    let is_open = |metadata: std::fs::Metadata| {
+        let may_enter = if metadata.uid() == uid {
+            0o100
+        } else if metadata.gid() == gid {
+            0o010
+        } else {
+            0o001
+        };
+        metadata.mode() & may_enter != 0
+    };
+    path.ancestors().filter(|part| !std::fs::metadata(part).is_ok_and(is_open)).last()
 }
 
 /// Directories that may hold a Postgres. Among equal majors the first is preferred: distribution
@@ -112,8 +145,9 @@ pub fn installed(user: Option<(u32, u32)>) -> (Vec<Installation>, Vec<String>) {
 pub fn find(user: Option<(u32, u32)>, wanted: Option<Major>) -> anyhow::Result<Installation> {
     let fits = |found: &Installation| wanted.is_none_or(|wanted| wanted == found.version.major);
     let named = std::env::var_os("VARVE_POSTGRES").filter(|named| !named.is_empty());
-    let named =
-        named.map(|named| check(Path::new(&named), None).context("VARVE_POSTGRES")).transpose()?;
+    let named = named
+        .map(|named| check_for(user, Path::new(&named), None).context("VARVE_POSTGRES"))
+        .transpose()?;
     if let Some(named) = named.filter(fits) {
         return Ok(named);
     }
@@ -142,7 +176,7 @@ pub fn choose(
     user: Option<(u32, u32)>,
     wanted: Option<Major>,
 ) -> anyhow::Result<Installation> {
-    given.map_or_else(|| find(user, wanted), |dir| check(dir, wanted))
+    given.map_or_else(|| find(user, wanted), |dir| check_for(user, dir, wanted))
 }
 
 /// Remembers which majors this machine has. Checking an installation runs its program.

@@ -63,6 +63,16 @@ impl Export {
         }
 
         let Exported { lsn } = serde_json::from_value(info.result)?;
+        let owner = place.metadata().ok().map(|folder| (folder.uid(), folder.gid()));
+        if rustix::process::geteuid().is_root()
+            && let Some(closed) = node::directory::postgres::first_closed(&place, owner)
+        {
+            warn(format_args!(
+                "the export's owner cannot pass through {}: open that, or move the export, before \
+                 you start Postgres there",
+                closed.display()
+            ));
+        }
         if options.json {
             return print_json(
                 &serde_json::json!({ "branch": self.branch, "lsn": lsn, "directory": place }),
