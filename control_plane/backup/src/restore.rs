@@ -217,7 +217,12 @@ impl Backup {
         let has_run = bucket.list(&format!("{folder}catalog/"), 2).await?.len() > 1;
         if !has_run && bucket.list(&mark, 1).await? == [mark.clone()] {
             return Ok(bucket.list(&folder, usize::MAX).await?.into_iter().collect());
-        } else if bucket.folders("").await?.iter().any(|name| name != "probe") {
+        }
+        // The cluster's own folder may exist before its first object does.
+        let is_foreign = |name: &String| name != "probe" && *name != self.tenant_id().to_string();
+        if bucket.folders("").await?.iter().any(is_foreign)
+            || !bucket.list(&folder, 1).await?.is_empty()
+        {
             return Err(not_empty(bucket));
         }
         bucket::probe(bucket).await?;

@@ -63,8 +63,9 @@ pub fn fill(dir: &Path, url: &str, source: &Source<'_>) -> anyhow::Result<Filled
         source.project.map(|name| backup.entry(name)).transpose()?;
         std::fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))?;
         // Postgres's user must not read the objects, also before the cluster has started.
-        if let Some(folder) = url.strip_prefix("file://") {
-            let objects = Path::new(folder).join(backup.tenant_id().to_string());
+        let folder = url.strip_prefix("file://");
+        let objects = folder.map(|folder| Path::new(folder).join(backup.tenant_id().to_string()));
+        if let Some((folder, objects)) = folder.zip(objects.as_ref()) {
             std::fs::create_dir_all(folder)
                 .and_then(|()| DirBuilder::new().recursive(true).mode(0o700).create(objects))
                 .with_context(|| format!("cannot make {folder}"))?;
@@ -96,6 +97,8 @@ pub fn fill(dir: &Path, url: &str, source: &Source<'_>) -> anyhow::Result<Filled
         };
         if let Err(BackupError::Refused(_)) = damage {
             std::fs::remove_file(marker)?;
+            // It would pass for a cluster in a store that is not ours. One with objects stays.
+            let _ = objects.map(std::fs::remove_dir);
         }
         let damage = damage?;
         display.update(0, 0, "the objects are copied");
