@@ -4,9 +4,7 @@
 //! The nodes' keys are in the directory before the store has anything that needs them. The store
 //! has a mark that names the backup, so the same command goes on with that one.
 
-use std::fs::DirBuilder;
 use std::net::TcpListener;
-use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -18,9 +16,10 @@ use catalog::{Catalog, DEFAULT_PROJECT, MAIN};
 use control::backups::{encrypt_secrets, shares_place, store_access};
 use indicatif::BinaryBytes;
 use jiff::Timestamp;
-use node::directory::cluster::AUTHORITY_KEY_FILE;
+use node::directory::cluster::{AUTHORITY_KEY_FILE, POSTGRES_USER};
 use node::directory::password::PasswordKey;
-use node::directory::private_files::{sync_dir, write_private};
+use node::directory::private_files::{close_to_others, sync_dir, write_private};
+use node::directory::settings::user_ids;
 use types::Architecture;
 use wire::port::{self, free_ports};
 
@@ -66,8 +65,9 @@ pub fn fill(dir: &Path, url: &str, source: &Source<'_>) -> anyhow::Result<Filled
         let folder = url.strip_prefix("file://");
         let objects = folder.map(|folder| Path::new(folder).join(backup.tenant_id().to_string()));
         if let Some((folder, objects)) = folder.zip(objects.as_ref()) {
-            std::fs::create_dir_all(folder)
-                .and_then(|()| DirBuilder::new().recursive(true).mode(0o700).create(objects))
+            let postgres = user_ids(POSTGRES_USER).unwrap_or_default();
+            std::fs::create_dir_all(objects)
+                .and_then(|()| close_to_others(objects, postgres))
                 .with_context(|| format!("cannot make {folder}"))?;
         }
         let bucket = bucket::open(url).await?;

@@ -1,12 +1,13 @@
 //! `varve init`
 
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use catalog::roster::{Roster, SAFEKEEPERS_MIN};
 use clap::Args;
-use node::directory::cluster::object_store_url;
+use node::directory::cluster::{POSTGRES_USER, object_store_url};
 use node::directory::password::{self, PasswordKey};
+use node::directory::private_files::close_to_others;
+use node::directory::settings::user_ids;
 use persistence::roster_store::RosterStore;
 use serde_json::json;
 use types::TenantId;
@@ -47,10 +48,8 @@ pub async fn create(
     bucket::probe(&*bucket).await?;
     RosterStore::create(&*bucket, &roster).await?;
     if let Some(folder) = url.strip_prefix("file://") {
-        std::fs::set_permissions(
-            Path::new(folder).join(roster.tenant_id.to_string()),
-            std::fs::Permissions::from_mode(0o750),
-        )?;
+        let objects = Path::new(folder).join(roster.tenant_id.to_string());
+        close_to_others(&objects, user_ids(POSTGRES_USER).unwrap_or_default())?;
     }
     Ok((roster, password))
 }

@@ -87,12 +87,25 @@ fn a_cluster_comes_back_beside_its_original_with_its_passwords_and_its_past() {
     let copy = cluster.beside("copy");
     let (_, message) = copy.refused(&["up", "--restore-from", &store]);
     assert!(message.contains("are encrypted"), "{message}");
-    copy.varve(&["up", "--restore-from", &store, "--key-file", &key]);
-    let settings = std::fs::read_to_string(copy.dir.join("cluster.toml")).expect("settings");
+    let restore = ["up", "--restore-from", &store, "--key-file", &key];
+    let taken = tempfile::tempdir().expect("a directory");
+    std::fs::create_dir(taken.path().join("other")).expect("a folder");
+    let url = format!("file://{}", taken.path().display());
+    let (_, message) = copy.refused(&[&restore[..], &["--object-store", &url]].concat());
+    assert!(message.contains("is not empty"), "{message}");
+    assert_eq!(taken.path().read_dir().expect("a folder").count(), 1, "it leaves nothing there");
+
+    // This one stops after the copy, so no cluster has closed the folder.
+    let settings = std::fs::read_to_string(cluster.dir.join("cluster.toml")).expect("settings");
     let tenant = settings.lines().find_map(|line| line.strip_circumfix("tenant_id = \"", '"'));
-    let objects =
-        copy.dir.join("objects").join(tenant.expect("an id")).metadata().expect("a folder");
-    assert_eq!(objects.permissions().mode() & 0o077, 0, "it is made private before the copy");
+    let objects = copy.dir.join("objects").join(tenant.expect("an id"));
+    std::fs::create_dir_all(&objects).expect("a folder");
+    std::fs::set_permissions(&objects, std::fs::Permissions::from_mode(0o2775)).expect("a mode");
+    copy.refused(&[&restore[..], &["--postgres-dir", "/nonexistent"]].concat());
+    assert!(objects.join("catalog").exists());
+    assert_eq!(objects.metadata().expect("a folder").permissions().mode() & 0o7777, 0o2770);
+
+    copy.varve(&restore);
     assert_eq!(["main", "dev", "shop:main"].map(|name| copy.sql(name, ROWS)), ["1 3", "1 2", "1"]);
     assert_eq!([early.as_str(), "@one"].map(|at| copy.sql_at("main", at, ROWS)), ["1", "1"]);
     assert_eq!(query(&copy.url("shop:main"), ROWS), "1");

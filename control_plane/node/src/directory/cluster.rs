@@ -30,7 +30,7 @@
 
 use std::collections::BTreeSet;
 use std::net::TcpListener;
-use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
@@ -44,7 +44,7 @@ use wire::text_file::{self, Toml, good_copy};
 
 use crate::directory::advice::Deployment;
 pub use crate::directory::moved::OBJECTS_DIR;
-use crate::directory::private_files::{sync_dir, write_private};
+use crate::directory::private_files::{close_to_others, sync_dir, write_private};
 pub use crate::directory::settings::SETTINGS_FILE;
 use crate::directory::settings::{self, Configuration, Settings, user_ids};
 use crate::directory::{config_file, postgres};
@@ -525,17 +525,12 @@ impl Cluster {
     }
 
     /// Shuts out the machine's other users, and the superusers of its branches, from an object
-    /// store that is a folder: all data is there. What its owner grants to single users stays
-    /// granted. Safe to repeat.
+    /// store that is a folder: all data is there. Safe to repeat.
     pub fn protect_objects(&self) -> anyhow::Result<()> {
         let Some(folder) = self.settings.object_folder() else { return Ok(()) };
         let objects = folder.join(self.settings.tenant_id.to_string());
-        let Ok(metadata) = std::fs::metadata(&objects) else { return Ok(()) };
-        if metadata.mode() & 0o007 != 0 {
-            std::fs::set_permissions(
-                &objects,
-                std::fs::Permissions::from_mode(metadata.mode() & 0o770),
-            )?;
+        if objects.exists() {
+            close_to_others(&objects, self.postgres_ids().unwrap_or_default())?;
         }
         Ok(())
     }

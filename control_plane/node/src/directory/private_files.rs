@@ -1,6 +1,6 @@
 //! Files and directories that only their owner can read.
 
-use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::Path;
 
 use anyhow::Context as _;
@@ -25,4 +25,32 @@ pub fn make_private_dir(path: &Path, owner: Option<(u32, u32)>) -> anyhow::Resul
         std::os::unix::fs::chown(path, Some(uid), Some(gid))?;
     }
     Ok(std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o700))?)
+}
+
+/// Takes all rights to a folder from other users, among them `postgres`, the user and group that
+/// run Postgres. What its owner grants to another group or to single users stays granted.
+pub fn close_to_others(folder: &Path, postgres: Option<(u32, u32)>) -> std::io::Result<()> {
+    let metadata = folder.metadata()?;
+    let has_its_group = postgres.is_some_and(|(_, gid)| gid == metadata.gid());
+    let closed = if has_its_group { 0o077 } else { 0o007 };
+    if metadata.mode() & closed == 0 {
+        return Ok(());
+    }
+    std::fs::set_permissions(folder, std::fs::Permissions::from_mode(metadata.mode() & !closed))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_folder_stays_open_to_its_group_unless_postgres_runs_in_that() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::set_permissions(&dir, std::fs::Permissions::from_mode(0o2775)).unwrap();
+        let gid = dir.path().metadata().unwrap().gid();
+        for (postgres, mode) in [(None, 0o2770), (Some(gid + 1), 0o2770), (Some(gid), 0o2700)] {
+            close_to_others(dir.path(), postgres.map(|gid| (1, gid))).unwrap();
+            assert_eq!(dir.path().metadata().unwrap().mode() & 0o7777, mode);
+        }
+    }
 }
