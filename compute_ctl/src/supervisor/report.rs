@@ -1,6 +1,7 @@
 //! Reports what a start could not do: what is missing, and what the user can do about it.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -38,9 +39,15 @@ pub fn left_out_settings(board: &Board, left_out: Vec<LeftOut>) {
 
 /// Adds to Postgres's `reason` why it may lack a file that the administrator can read.
 fn with_cause(reason: &str) -> String {
+    // Postgres quotes the names of files, and that of a library may lack its suffix.
+    let exists_in_tmp = |name: &str| {
+        (name.starts_with("/tmp/") || name.starts_with("/var/tmp/"))
+            && !name.contains("..")
+            && ["", ".so"].iter().any(|suffix| Path::new(&format!("{name}{suffix}")).exists())
+    };
     if reason.contains("Permission denied") {
         format!("{reason}. Open that path to the user that runs Postgres. Otherwise")
-    } else if reason.contains("No such file") && reason.contains("/tmp/") {
+    } else if reason.contains("No such file") && reason.split('"').any(exists_in_tmp) {
         format!("{reason}. A further project has its own /tmp, so move the file. Otherwise")
     } else {
         format!("{reason};")
@@ -224,8 +231,11 @@ mod tests {
     #[test]
     fn a_file_that_only_postgres_lacks_is_explained() {
         assert!(with_cause("could not open \"/root/a\": Permission denied").contains("the user"));
-        assert!(with_cause("\"/tmp/a\": No such file or directory").contains("its own /tmp"));
-        assert_eq!(with_cause("\"a\": No such file"), "\"a\": No such file;");
+        let file = tempfile::NamedTempFile::new_in("/tmp").unwrap();
+        let reason = format!("could not open \"{}\": No such file", file.path().display());
+        assert!(with_cause(&reason).contains("its own /tmp"));
+        drop(file);
+        assert_eq!(with_cause(&reason), format!("{reason};"));
     }
 
     #[test]

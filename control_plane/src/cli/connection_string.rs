@@ -9,6 +9,8 @@ use catalog::{DEFAULT_PROJECT, branch_name};
 use clap::Args;
 use control::endpoints::Login;
 use control::endpoints::connection::Connection;
+use control::status::machine_status::MachineStatus;
+use node::directory::{abilities, pgbouncer};
 use serde_json::json;
 
 use crate::cli::replica::Which;
@@ -78,11 +80,8 @@ impl ConnectionString {
             if way.password.is_none() {
                 warn_of_unknown_password(&way.user);
             }
-            if self.login.pooled
-                && session.is_made_by_up()
-                && let Err(reason) = node::directory::pgbouncer::find()
-            {
-                warn(format_args!("{reason}, so pooled clients get plain connections"));
+            if self.login.pooled && session.is_made_by_up() {
+                warn_without_pooling(&session);
             }
             way.connection_string
         };
@@ -169,6 +168,19 @@ fn without_password(url: &str) -> String {
         || url.to_owned(),
         |(scheme, user, address)| format!("{scheme}://{user}:@{address}"),
     )
+}
+
+/// The node knows best, since it may have a `VARVE_PGBOUNCER` that this shell lacks.
+fn warn_without_pooling(session: &Session) {
+    let machine = session.block_on(session.api.get::<MachineStatus>("/v1/machine", &[]));
+    let all = machine.map(|machine| machine.abilities).unwrap_or_default();
+    let lack = match all.into_iter().find(|own| own.feature == abilities::POOLING) {
+        Some(pooling) => pooling.lack.map(|lack| format!("this host cannot give endpoints {lack}")),
+        None => pgbouncer::find()
+            .err()
+            .map(|reason| format!("{reason}, so pooled clients get plain connections")),
+    };
+    lack.iter().for_each(warn);
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! `varve doctor`
 
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -80,7 +81,7 @@ pub fn run(options: &Options) -> anyhow::Result<ExitCode> {
             }
         }
         Ok(cluster) => {
-            report("cluster", Outcome::Ok(cluster.dir.display().to_string()));
+            report("cluster", check_directory(&cluster.dir));
             check_machine(options, &cluster, &mut report);
             check_processes(options, &cluster, &mut report);
         }
@@ -123,6 +124,22 @@ fn check_before_first_start(report: &mut impl FnMut(&str, Outcome)) {
             Deployment::OneMachine,
         ),
     );
+}
+
+/// The user's own group usually has no other member.
+fn check_directory(dir: &Path) -> Outcome {
+    let is_shared = |found: std::fs::Metadata| {
+        let is_own_group = found.gid() == rustix::process::getegid().as_raw();
+        found.mode() & if is_own_group { 0o002 } else { 0o022 } != 0
+    };
+    if dir.metadata().is_ok_and(is_shared) {
+        return Outcome::Note(format!(
+            "other users may write to {}, and so replace the cluster's keys: 'chmod -R go-w' \
+             forbids that",
+            dir.display()
+        ));
+    }
+    Outcome::Ok(dir.display().to_string())
 }
 
 fn check_pooler() -> Outcome {
@@ -316,9 +333,13 @@ fn check_abilities(options: &Options, cluster: &Cluster, report: &mut impl FnMut
     }
 
     let pooling = all.into_iter().find(|own| own.feature == abilities::POOLING);
-    let lack = pooling.and_then(|own| own.lack);
-    let note = |lack| Outcome::Note(format!("{place} cannot give endpoints {lack}"));
-    report("pooler", lack.map_or_else(check_pooler, note));
+    let outcome = match (pooling.map(|own| own.lack), check_pooler()) {
+        (Some(Some(lack)), _) => Outcome::Note(format!("{place} cannot give endpoints {lack}")),
+        // The node may have a VARVE_PGBOUNCER that this shell lacks.
+        (Some(None), Outcome::Note(_)) => Outcome::Ok(format!("{place} gives endpoints pooling")),
+        (_, of_this_shell) => of_this_shell,
+    };
+    report("pooler", outcome);
 }
 
 /// What the cluster lacks if it cannot use FUSE, and what to do about that.

@@ -481,7 +481,10 @@ impl Up {
         }
 
         let present = &cluster.settings.postgres_dir;
-        let Err(reason) = postgres::check(present, major) else { return Ok(present.clone()) };
+        let Err(reason) = postgres::check(present, major) else {
+            postgres::may_use(cluster.postgres_ids()?, present).unwrap_or_else(warn);
+            return Ok(present.clone());
+        };
         let found = postgres::find(cluster.postgres_ids()?, major)
             .with_context(|| format!("{reason:#}"))?
             .dir;

@@ -8,7 +8,9 @@ use std::path::Path;
 use std::process::Command;
 
 use harness::source::send_signal;
-use harness::{Cluster, Rights, eventually, postgres_dir};
+use harness::{
+    Cluster, Rights, eventually, make_certificate, postgres_dir, postgres_user, tool_with_tls,
+};
 use types::Architecture;
 
 /// Writes 670 MiB of temporary files, slowly enough to be seen.
@@ -104,12 +106,15 @@ fn run_from_odd_caller(mut command: Command, umask: libc::mode_t) -> String {
     String::from_utf8(output.stdout).expect("text")
 }
 
-/// What a user without any rights finds in `dir` with these `tests` of `find`, a path on each line.
+/// The paths below `dir` that pass these `tests` of `find` for a user without any rights, one on
+/// each line. Root lists them, since that user may know a name in a folder that it cannot list.
 fn open_to_others(dir: &Path, tests: &str) -> String {
-    let mut find = Command::new("find");
-    find.uid(65533).gid(65533).current_dir("/").arg(dir).args(tests.split(' '));
-    let found = find.args(["-printf", "%P\\n"]).output().expect("find runs");
-    String::from_utf8(found.stdout).expect("text")
+    let script = format!(
+        "find . -xdev ! -type l -print0 | xargs -0 setpriv --reuid 65533 --regid 65533 \
+         --clear-groups sh -c 'find \"$@\" -maxdepth 0 {tests}' sh | cut -c 3-"
+    );
+    let found = Command::new("sh").args(["-c", &script]).current_dir(dir).output();
+    String::from_utf8(found.expect("find runs").stdout).expect("text")
 }
 
 /// Hazard H-N91.
@@ -129,7 +134,8 @@ fn a_cluster_works_whatever_umask_and_signals_it_inherits() {
         assert!(readable.contains("store.toml"), "{readable}");
         for file in readable.lines() {
             let is_harmless = harmless.iter().any(|name| file.starts_with(name))
-                || matches!(file, "store.toml" | "catalog.version");
+                || matches!(file, "store.toml" | "catalog.version")
+                || matches!(file, "endpoint-main/log.start" | "endpoint-main/asleep");
             assert!(is_harmless, "everybody may read {file}");
         }
 
@@ -137,6 +143,72 @@ fn a_cluster_works_whatever_umask_and_signals_it_inherits() {
         let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("a process");
         assert!(status.contains("SigBlk:\t0000000000000000"), "{status}");
     }
+}
+
+/// Hazard H-N91.
+#[test]
+fn an_ordinary_user_keeps_a_strict_umask() {
+    let cluster = Cluster::start_as(Rights::User);
+    cluster.varve(&["down"]);
+    run_from_odd_caller(cluster.command(&["up"]), 0o077);
+
+    let pid = &cluster.process("pageserver")["pid"];
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("a process");
+    assert!(status.contains("Umask:\t0077"), "{status}");
+}
+
+#[test]
+fn doctor_names_a_shared_directory_and_believes_the_node_about_pooling() {
+    let cluster = Cluster::start(&[]);
+    let doctor = || {
+        let output = cluster.command(&["doctor"]).env("VARVE_PGBOUNCER", "/missing").output();
+        String::from_utf8(output.expect("varve runs").stdout).expect("text")
+    };
+    std::fs::set_permissions(&cluster.dir, Permissions::from_mode(0o775)).expect("a mode");
+    eventually("the node has tried its PgBouncer", || doctor().contains("ok       pooler"));
+    assert!(!doctor().contains("other users may write"));
+
+    std::os::unix::fs::chown(&cluster.dir, None, Some(65533)).expect("another group");
+    assert!(doctor().contains("other users may write"));
+}
+
+/// Only the distribution's Postgres has TLS.
+#[test]
+fn tls_is_in_use_once_it_is_set_and_its_key_can_be_read() {
+    let postgres = std::env::var("VARVE_TEST_DISTRIBUTION_POSTGRES").expect("a Postgres with TLS");
+    let cluster = Cluster::start_with(&[], vec![("VARVE_POSTGRES".into(), postgres)]);
+    let dir = tempfile::tempdir().expect("a directory");
+    make_certificate(dir.path(), "-newkey rsa:2048");
+    let set = |name: &str, value: &str| {
+        let output = cluster.output(&["config", "set", name, value, "--now"]);
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8([output.stdout, output.stderr].concat()).expect("text")
+    };
+    let file = |name: &str| dir.path().join(name).display().to_string();
+    let has_tls = || {
+        let mut psql = tool_with_tls("psql");
+        psql.env("PGSSLMODE", "require").args(["-Xc", "SELECT", &cluster.url("main")]);
+        psql.output().expect("psql runs").status.success()
+    };
+
+    assert!(!set("ssl_key_file", &file("key.pem")).contains("restart"));
+    assert!(set("ssl", "on").contains("server.crt"));
+    let said = set("ssl_cert_file", &file("cert.pem"));
+    assert!(said.contains("Open that path to the user that runs Postgres"), "{said}");
+    assert!(!has_tls());
+
+    std::os::unix::fs::chown(file("key.pem"), postgres_user(), None).expect("a key");
+    assert!(!set("ssl_key_file", &file("key.pem")).contains("left out"));
+    assert!(has_tls());
+
+    let said = set("ssl_key_file", "/mistyped");
+    assert!(said.contains("not reloaded") && !said.contains("restart"), "{said}");
+    let log = || cluster.varve(&["logs"]);
+    eventually("Postgres refuses it", || log().contains("SSL configuration was not reloaded"));
+    assert!(has_tls());
+
+    assert!(!set("ssl", "off").contains("restart"));
+    eventually("the reload ends TLS", || !has_tls());
 }
 
 #[test]
@@ -156,17 +228,24 @@ fn files_that_postgres_cannot_use_are_named() {
         cluster.json(&["status"])["notices"].to_string().contains(&closed)
     });
 
+    let pooled = cluster.output(&["connection-string", "--pooled"]).stderr;
+    assert!(String::from_utf8(pooled).expect("text").contains(&closed));
+
     let up = ["up", "--postgres-dir", &link("postgres", &postgres_dir())];
     for (_, said) in [cluster.refused(&up), cluster.beside("new").refused(&up)] {
         assert!(said.contains(&closed), "{said}");
     }
 
-    let said = |arguments: &[&str]| String::from_utf8(cluster.output(arguments).stderr).unwrap();
-    let export = said(&["export", "main", &private.path().join("export").to_string_lossy()]);
-    assert!(export.contains("cannot pass through"), "{export}");
-    // There is no certificate. A Postgres that was built without TLS is refused even earlier.
-    let tls = said(&["config", "set", "ssl", "on", "--now"]);
-    assert!(tls.contains("ssl = 'on' is left out") || tls.contains("ssl was not set"), "{tls}");
+    // Only its libraries are closed, and a link leads to them.
+    let partly = tempfile::tempdir().expect("a directory");
+    std::os::unix::fs::symlink(postgres_dir().join("bin"), partly.path().join("bin")).unwrap();
+    std::os::unix::fs::symlink(private.path(), partly.path().join("lib")).unwrap();
+    let (_, said) = cluster.refused(&["up", "--postgres-dir", &partly.path().to_string_lossy()]);
+    assert!(said.contains("lib is closed"), "{said}");
+
+    let export = ["export", "main", &private.path().join("export").display().to_string()];
+    let said = String::from_utf8(cluster.output(&export).stderr).expect("text");
+    assert!(said.contains("unable to pass through"), "{said}");
 }
 
 /// Hazard H-N90.

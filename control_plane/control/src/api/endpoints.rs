@@ -8,13 +8,14 @@ use catalog::branch::Branch;
 use catalog::branch_name;
 use catalog::endpoint_options::Size;
 use catalog::roles::EndpointKind;
+use catalog::settings::Settings;
 use futures::future::join_all;
 use node::shared::state::SharedState;
 use serde::Deserialize;
 use utoipa::IntoParams;
 use wire::cache::Warming;
 use wire::compute::{Reload, WarmingRequest};
-use wire::http::{Admin, ErrorBody, Json, Path, Query};
+use wire::http::{Admin, ApiError, ErrorBody, Json, Path, Query};
 use wire::problems::{Problem, ProblemCode};
 
 use super::access::called_host;
@@ -31,6 +32,10 @@ use crate::endpoints::{self, Endpoint, EndpointState, Login};
 use crate::postgres::{databases, reload, roles, tasks};
 use crate::status::findings::{ClusterProblem, Findings};
 use crate::status::machine_status;
+
+const TLS_RELOADED: &str = "only Postgres's log tells whether it can use this value. If 'varve \
+    logs' shows \"SSL configuration was not reloaded\", correct it: TLS goes on as it was, but is \
+    off after the next start";
 
 /// Which way to an endpoint is wanted.
 #[derive(Deserialize, IntoParams)]
@@ -474,22 +479,49 @@ pub async fn set_config(
     let set = async move {
         let mut changed = config::set(&state, &project, &change).await?;
         if change.now {
-            changed.restarted = reload::apply(&state, &project, &change).await?;
-            changed.needs_restart.clear();
-        }
-        if !changed.restarted.is_empty() {
-            let name = config::normalize(&change.name);
-            let mut problems = problems_in(&state, &project).await.into_iter();
-            let concerned = config::concerned(&catalog, &project, &change);
-            let concerned = Vec::from_iter(concerned.map(|(own, kind)| kind.process_id(&own.name)));
-            let left_out = problems.find(|found| {
-                found.problem.code == ProblemCode::SettingLeftOut
-                    && found.problem.subject == name
-                    && concerned.iter().any(|id| id == process_of(found))
-            });
-            changed.warning = left_out.map(|found| found.problem.message).or(changed.warning);
+            apply_now(&state, &project, &change, &mut changed).await?;
         }
         Ok(changed)
     };
     to_the_end(set).await.map(Json)
+}
+
+/// Gives a stored `change` to the endpoints that are awake, and notes the outcome in `changed`.
+async fn apply_now(
+    state: &SharedState,
+    project: &str,
+    change: &SetConfig,
+    changed: &mut ConfigChanged,
+) -> Result<(), ApiError> {
+    let catalog = state.catalog.get().await?;
+    let concerned = Vec::from_iter(config::concerned(&catalog, project, change));
+    let ids = Vec::from_iter(concerned.iter().map(|(own, kind)| kind.process_id(&own.name)));
+    let name = config::normalize(&change.name);
+    // A certificate that cannot be used leaves `ssl` out.
+    let is_of_tls = name.starts_with("ssl_");
+    let is_left_out = |found: &ClusterProblem| {
+        found.problem.code == ProblemCode::SettingLeftOut
+            && (found.problem.subject == name || is_of_tls && found.problem.subject == "ssl")
+            && ids.iter().any(|id| id == process_of(found))
+    };
+
+    let mut without_tls = Vec::new();
+    if is_of_tls {
+        let left_out = problems_in(state, project).await.into_iter().filter(is_left_out);
+        without_tls.extend(left_out.map(|found| process_of(&found).to_owned()));
+    }
+    changed.restarted = reload::apply(state, project, change, &without_tls).await?;
+    changed.needs_restart.clear();
+
+    let has_reloaded_tls = |&(branch, kind): &(&Branch, EndpointKind)| {
+        tasks::is_awake(state, branch, kind)
+            && reload::has_tls(&catalog.settings_for(branch, kind, Settings::new()))
+    };
+    if !changed.restarted.is_empty() {
+        let left_out = problems_in(state, project).await.into_iter().find(is_left_out);
+        changed.warning = left_out.map(|found| found.problem.message).or(changed.warning.take());
+    } else if is_of_tls && concerned.iter().any(has_reloaded_tls) {
+        changed.warning.get_or_insert(TLS_RELOADED.into());
+    }
+    Ok(())
 }

@@ -49,20 +49,27 @@ pub async fn reload(
 }
 
 /// Applies a stored `change`, and returns the branches of which an endpoint had to be restarted.
+/// `without_tls` has the ids of the endpoints whose start has left `ssl` out.
 pub async fn apply(
     state: &SharedState,
     project: &str,
     change: &SetConfig,
+    without_tls: &[String],
 ) -> Result<Vec<String>, ApiError> {
     let catalog = state.catalog.get().await?;
     let name = config::normalize(&change.name);
     let mut restarted = Vec::new();
     for (branch, kind) in Vec::from_iter(config::concerned(&catalog, project, change)) {
         let mut settings = catalog.settings_for(branch, kind, Settings::new());
+        // After a reload that cannot use the certificate, Postgres shows `ssl` as on and has no
+        // TLS. A start reports that. Where TLS works, a reload keeps it even after a mistake.
+        let begins_tls = match name.as_str() {
+            "ssl" => has_tls(&settings),
+            _ => name.starts_with("ssl_") && without_tls.contains(&kind.process_id(&branch.name)),
+        };
         settings.retain(|own, _| *own == name);
-        // Only a start finds the value of a setting that the catalog does not have. And after a
-        // reload that cannot use the certificate, Postgres shows `ssl` as on and has no TLS.
-        let needs_start = settings.is_empty() || name == "ssl";
+        // Only a start finds the value of a setting that the catalog does not have.
+        let needs_start = settings.is_empty() || begins_tls;
         if is_awake(state, branch, kind)
             && (needs_start || !reload(state, branch, kind, settings).await?.is_empty())
         {
@@ -72,6 +79,12 @@ pub async fn apply(
     }
     restarted.dedup();
     Ok(restarted)
+}
+
+/// Whether these settings turn TLS on, with any of Postgres's words for that.
+pub fn has_tls(settings: &Settings) -> bool {
+    let ssl = settings.get("ssl").map(|value| value.to_lowercase()).unwrap_or_default();
+    ["on", "t", "y", "1"].iter().any(|word| ssl.starts_with(word))
 }
 
 fn stored_anyway(error: ApiError) -> ApiError {

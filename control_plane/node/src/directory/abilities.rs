@@ -54,8 +54,9 @@ pub fn find(cluster: &Cluster, folder: &str) -> Vec<Ability> {
         all.push(ability(FUSE, compute_ctl::fuse_available(), cure));
     }
     if pgbouncer::installed().is_some() {
-        let cure = "So -pooler names give plain connections: install another version of PgBouncer \
-                    or correct VARVE_PGBOUNCER, and restart Varve";
+        let cure = "So -pooler names give plain connections: install another version of \
+                    PgBouncer, open it to Postgres's user, or correct VARVE_PGBOUNCER, and restart \
+                    Varve";
         let user = cluster.postgres_ids().ok().flatten();
         let runs = pgbouncer::find().and_then(|(program, _)| postgres::may_run(user, &program));
         all.push(ability(POOLING, runs, cure));

@@ -36,31 +36,48 @@ pub fn check(dir: &Path, wanted: Option<Major>) -> anyhow::Result<Installation> 
     Ok(Installation { dir: std::path::absolute(dir)?, version })
 }
 
-/// The same, if `user` (see [`is_reachable`]) may also run it.
+/// The same, if `user` (see [`is_reachable`]) may also use it.
 pub fn check_for(
     user: Option<(u32, u32)>,
     dir: &Path,
     wanted: Option<Major>,
 ) -> anyhow::Result<Installation> {
     let found = check(dir, wanted)?;
-    may_run(user, &found.dir.join("bin/postgres")).map_err(|reason| {
-        anyhow!("{reason}: open it, and the whole installation with 'chmod -R go+rX'")
-    })?;
+    may_use(user, &found.dir)?;
     Ok(found)
 }
 
-/// Why `user` may not run `program`, which must know the option `--version`.
-pub fn may_run(user: Option<(u32, u32)>, program: &Path) -> Result<(), String> {
-    let Some(((uid, gid), closed)) = user.zip(first_closed(program, user)) else { return Ok(()) };
+/// Fails if the program, the libraries or the shared files in `dir` are closed to `user`.
+pub fn may_use(user: Option<(u32, u32)>, dir: &Path) -> anyhow::Result<()> {
+    let parts = ["bin/postgres", "lib", "lib/postgresql"].map(|part| dir.join(part));
+    let extensions = compute_ctl::extensions_dir(dir).ok();
+    let parts =
+        parts.iter().map(PathBuf::as_path).chain(extensions.as_deref().and_then(Path::parent));
+    for part in parts.filter(|part| part.exists()) {
+        may_run(user, part).map_err(|reason| {
+            anyhow!("{reason}: open it, and the whole installation with 'chmod -R go+rX'")
+        })?;
+    }
+    Ok(())
+}
+
+/// Why `user` may not run the program at `path`, or enter that directory.
+pub fn may_run(user: Option<(u32, u32)>, path: &Path) -> Result<(), String> {
+    let target = path.canonicalize().unwrap_or_else(|_| path.to_owned());
+    let closed = first_closed(path, user).or_else(|| first_closed(&target, user));
+    let Some(((uid, gid), closed)) = user.zip(closed) else { return Ok(()) };
+
     // An access control list may allow what the modes do not.
-    let trial = Command::new(program).arg("--version").uid(uid).gid(gid).output();
-    trial.map(drop).map_err(|_| {
-        format!(
-            "the user that runs Postgres cannot run {}, since {} is closed to it",
-            program.display(),
-            closed.display()
-        )
-    })
+    let mut trial = Command::new("/bin/sh");
+    trial.args(["-c", r#"test -x "$0""#]).arg(path).uid(uid).gid(gid);
+    if trial.status().is_ok_and(|status| status.success()) {
+        return Ok(());
+    }
+    Err(format!(
+        "the user that runs Postgres cannot use {}, since {} is closed to it",
+        path.display(),
+        closed.display()
+    ))
 }
 
 /// Whether a user may pass through `dir` and all directories above it. `user` is a user id and a
@@ -126,12 +143,9 @@ pub fn installed(user: Option<(u32, u32)>) -> (Vec<Installation>, Vec<String>) {
     let mut usable: Vec<Installation> = Vec::new();
     let mut unfit = Vec::new();
     for dir in candidates().into_iter().filter(|dir| dir.join("bin/postgres").exists()) {
-        match check(&dir, None) {
+        match check_for(user, &dir, None) {
             Ok(found) if usable.iter().any(|other| other.dir == found.dir) => {}
-            Ok(found) if is_reachable(&dir, user) => usable.push(found),
-            Ok(_) => {
-                unfit.push(format!("the user that runs Postgres cannot reach {}", dir.display()))
-            }
+            Ok(found) => usable.push(found),
             Err(error) => unfit.push(format!("{error:#}")),
         }
     }
@@ -145,10 +159,10 @@ pub fn installed(user: Option<(u32, u32)>) -> (Vec<Installation>, Vec<String>) {
 pub fn find(user: Option<(u32, u32)>, wanted: Option<Major>) -> anyhow::Result<Installation> {
     let fits = |found: &Installation| wanted.is_none_or(|wanted| wanted == found.version.major);
     let named = std::env::var_os("VARVE_POSTGRES").filter(|named| !named.is_empty());
-    let named = named
-        .map(|named| check_for(user, Path::new(&named), None).context("VARVE_POSTGRES"))
-        .transpose()?;
+    let named =
+        named.map(|named| check(Path::new(&named), None).context("VARVE_POSTGRES")).transpose()?;
     if let Some(named) = named.filter(fits) {
+        may_use(user, &named.dir).context("VARVE_POSTGRES")?;
         return Ok(named);
     }
 
@@ -199,7 +213,7 @@ impl Majors {
         let dirs = own_dirs.into_iter().chain(named).chain(candidates());
         let with_time = |dir: PathBuf| {
             let changed_at = std::fs::metadata(dir.join("bin/postgres")).ok()?.modified().ok()?;
-            is_reachable(&dir, user).then_some((dir, changed_at))
+            may_use(user, &dir).is_ok().then_some((dir, changed_at))
         };
 
         let programs: Vec<(PathBuf, SystemTime)> = dirs.filter_map(with_time).collect();

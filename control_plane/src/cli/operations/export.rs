@@ -68,8 +68,8 @@ impl Export {
             && let Some(closed) = node::directory::postgres::first_closed(&place, owner)
         {
             warn(format_args!(
-                "the export's owner cannot pass through {}: open that, or move the export, before \
-                 you start Postgres there",
+                "the export's owner may be unable to pass through {}: open that, or move the \
+                 export, before you start Postgres there",
                 closed.display()
             ));
         }
