@@ -30,9 +30,25 @@ pub struct NewOperation {
     /// `upgrade`, `import-dump`, `import-dump-file`, `import-files`, `export`, `refresh`,
     /// `mask` or `restore-project`.
     pub kind: String,
-    /// The project or the directory that it makes.
+    /// The project that it makes or refreshes, or the directory of an export.
     pub subject: String,
-    /// Its first step checks these. The manual lists them for each kind.
+    /// Its first step checks these. Paths are absolute, need a token instead of a key, and are on
+    /// `node`.
+    ///
+    /// - `upgrade`: `branch` as `PROJECT:BRANCH`, `to`, and optionally `postgres_dir`.
+    /// - `export`: `branch`, and optionally `at`.
+    /// - `import-files`: `path`, and optionally `accept_collations`.
+    /// - `import-dump-file`: `path`, and optionally `jobs` and `skip_unsupported`.
+    /// - `import-dump` needs `source`, and optionally takes `options`, with `databases`,
+    ///   `all_databases`, `jobs`, `skip_unsupported` and `selection`. A `selection` has
+    ///   `ignore_grants`, and the lists `schemas`, `exclude_schemas`, `tables`, `exclude_tables`
+    ///   and `exclude_rows`, which stands for `--exclude-table-data`.
+    /// - `refresh`: optionally `keep_as`, `every_seconds`, `skip_unsupported`, `add` and `import`.
+    ///   `add` takes `jobs`, `ignore_grants` and the lists that exclude. `import` has the `kind`
+    ///   and the `parameters` of another import. That kind may also be `import-server`, with
+    ///   `follow`, `lasting_slot`, `rate` and `accept_collations`.
+    /// - `mask`: the answer of `POST /v1/projects/SOURCE/masking/rules`, and optionally `jobs`.
+    /// - `restore-project`: `project`, and optionally `at`.
     #[serde(default)]
     #[schema(value_type = Object)]
     pub parameters: serde_json::Map<String, Value>,
@@ -55,7 +71,7 @@ pub struct OperationInfo {
     pub id: String,
     /// What it does.
     pub kind: String,
-    /// The project or the directory that it makes.
+    /// The project that it makes or refreshes, or the directory of an export.
     pub subject: String,
     /// Where it is.
     pub state: OperationState,

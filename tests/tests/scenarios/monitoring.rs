@@ -220,8 +220,9 @@ async fn check_names(prometheus: &Prometheus) {
     }
 
     let page = manual_page("metrics.md");
-    let (_, table) = page.split_once("\n## All metrics\n").expect("the table");
-    let listed = metrics_in(table);
+    let (_, table) = page.split_once("\n## The metrics\n").expect("the table");
+    let tables = format!("{table}{}", manual_page("internals/metrics.md"));
+    let listed = metrics_in(&tables);
     let histogram_parts = ["_bucket", "_sum", "_count"];
     let families = BTreeSet::from_iter(existing.into_iter().map(|name| {
         histogram_parts.iter().find_map(|part| name.strip_suffix(part)).unwrap_or(name)
