@@ -193,6 +193,9 @@ fn tls_is_in_use_once_it_is_set_and_its_key_can_be_read() {
 
     assert!(!set("ssl_key_file", &file("key.pem")).contains("restart"));
     assert!(set("ssl", "on").contains("server.crt"));
+    set("ssl", "off");
+    eventually("the problem is gone", || !cluster.varve(&["status"]).contains("left out"));
+    set("ssl", "on");
     let said = set("ssl_cert_file", &file("cert.pem"));
     assert!(said.contains("Open that path to the user that runs Postgres"), "{said}");
     assert!(!has_tls());

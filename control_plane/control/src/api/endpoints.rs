@@ -8,7 +8,6 @@ use catalog::branch::Branch;
 use catalog::branch_name;
 use catalog::endpoint_options::Size;
 use catalog::roles::EndpointKind;
-use catalog::settings::Settings;
 use futures::future::join_all;
 use node::shared::state::SharedState;
 use serde::Deserialize;
@@ -33,9 +32,9 @@ use crate::postgres::{databases, reload, roles, tasks};
 use crate::status::findings::{ClusterProblem, Findings};
 use crate::status::machine_status;
 
-const TLS_RELOADED: &str = "only Postgres's log tells whether it can use this value. If 'varve \
-    logs' shows \"SSL configuration was not reloaded\", correct it: TLS goes on as it was, but is \
-    off after the next start";
+const TLS_RELOADED: &str = "if TLS is on, only Postgres's log tells whether it can use this value. \
+    If 'varve logs' shows \"SSL configuration was not reloaded\", correct it: TLS goes on as it \
+    was, but is off after the next start";
 
 /// Which way to an endpoint is wanted.
 #[derive(Deserialize, IntoParams)]
@@ -498,13 +497,14 @@ async fn apply_now(
     let ids = Vec::from_iter(concerned.iter().map(|(own, kind)| kind.process_id(&own.name)));
     let name = config::normalize(&change.name);
     // A certificate that cannot be used leaves `ssl` out.
-    let is_of_tls = name.starts_with("ssl_");
+    let is_of_tls = name == "ssl" || name.starts_with("ssl_");
     let is_left_out = |found: &ClusterProblem| {
         found.problem.code == ProblemCode::SettingLeftOut
             && (found.problem.subject == name || is_of_tls && found.problem.subject == "ssl")
             && ids.iter().any(|id| id == process_of(found))
     };
 
+    // Only a start tries TLS again. Where it works, a reload keeps it even after a mistake.
     let mut without_tls = Vec::new();
     if is_of_tls {
         let left_out = problems_in(state, project).await.into_iter().filter(is_left_out);
@@ -513,14 +513,16 @@ async fn apply_now(
     changed.restarted = reload::apply(state, project, change, &without_tls).await?;
     changed.needs_restart.clear();
 
-    let has_reloaded_tls = |&(branch, kind): &(&Branch, EndpointKind)| {
-        tasks::is_awake(state, branch, kind)
-            && reload::has_tls(&catalog.settings_for(branch, kind, Settings::new()))
-    };
     if !changed.restarted.is_empty() {
         let left_out = problems_in(state, project).await.into_iter().find(is_left_out);
         changed.warning = left_out.map(|found| found.problem.message).or(changed.warning.take());
-    } else if is_of_tls && concerned.iter().any(has_reloaded_tls) {
+    }
+
+    let was_reloaded = |&(branch, kind): &(&Branch, EndpointKind)| {
+        tasks::is_awake(state, branch, kind)
+            && !without_tls.contains(&kind.process_id(&branch.name))
+    };
+    if name.starts_with("ssl_") && change.value.is_some() && concerned.iter().any(was_reloaded) {
         changed.warning.get_or_insert(TLS_RELOADED.into());
     }
     Ok(())

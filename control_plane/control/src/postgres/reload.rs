@@ -49,12 +49,12 @@ pub async fn reload(
 }
 
 /// Applies a stored `change`, and returns the branches of which an endpoint had to be restarted.
-/// `without_tls` has the ids of the endpoints whose start has left `ssl` out.
+/// The endpoints with the ids in `must_restart` are restarted even if a reload would do.
 pub async fn apply(
     state: &SharedState,
     project: &str,
     change: &SetConfig,
-    without_tls: &[String],
+    must_restart: &[String],
 ) -> Result<Vec<String>, ApiError> {
     let catalog = state.catalog.get().await?;
     let name = config::normalize(&change.name);
@@ -62,14 +62,13 @@ pub async fn apply(
     for (branch, kind) in Vec::from_iter(config::concerned(&catalog, project, change)) {
         let mut settings = catalog.settings_for(branch, kind, Settings::new());
         // After a reload that cannot use the certificate, Postgres shows `ssl` as on and has no
-        // TLS. A start reports that. Where TLS works, a reload keeps it even after a mistake.
-        let begins_tls = match name.as_str() {
-            "ssl" => has_tls(&settings),
-            _ => name.starts_with("ssl_") && without_tls.contains(&kind.process_id(&branch.name)),
-        };
+        // TLS. A start reports that.
+        let begins_tls = name == "ssl" && has_tls(&settings);
         settings.retain(|own, _| *own == name);
         // Only a start finds the value of a setting that the catalog does not have.
-        let needs_start = settings.is_empty() || begins_tls;
+        let needs_start = settings.is_empty()
+            || begins_tls
+            || must_restart.contains(&kind.process_id(&branch.name));
         if is_awake(state, branch, kind)
             && (needs_start || !reload(state, branch, kind, settings).await?.is_empty())
         {
@@ -82,7 +81,7 @@ pub async fn apply(
 }
 
 /// Whether these settings turn TLS on, with any of Postgres's words for that.
-pub fn has_tls(settings: &Settings) -> bool {
+fn has_tls(settings: &Settings) -> bool {
     let ssl = settings.get("ssl").map(|value| value.to_lowercase()).unwrap_or_default();
     ["on", "t", "y", "1"].iter().any(|word| ssl.starts_with(word))
 }
